@@ -36,6 +36,10 @@ class CommandOfLevel9(CommandShape, frozen=True):
     introduced = 9
 
 
+class CommandOfLevel11(CommandShape, frozen=True):
+    introduced = 11
+
+
 class RecordShape(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, forbid_unknown_fields=True):
     """Base of structs inside commands."""
 
