@@ -20,6 +20,7 @@ from coordd_agent.dns.resolver import Resolver
 from coordd_agent.dns.server import DnsServer
 from coordd_agent.faults import FAULTS
 from coordd_agent.http.connection.tls import Certificates
+from coordd_agent.limits import REFUSALS
 from coordd_agent.requests.routing import Requests
 from coordd_agent.services.registry import Registry
 from coordd_agent.settings import DnsSettings
@@ -79,6 +80,7 @@ class Figures:
             "waiting_reads": self.requests.waiting,
             "subscriptions": len(self.subscriptions),
             "requests_failed": FAULTS.count,
+            **REFUSALS.metrics(),
             "memory_bytes": memory_bytes(),
             "uptime_ms": int((now - self.started_at) * 1000),
         }

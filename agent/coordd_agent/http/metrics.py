@@ -28,7 +28,7 @@ from coordd_agent.http.services.selection import NODE_META, TAG, has_meta, has_t
 COUNTERS = frozenset(
     f"dns_{name}"
     for name in ("queries", "packed_hits", "built", "nxdomain", "servfail", "dropped", "passed_on", "failed")
-)
+) | {"refusals"}
 MOST_SERVICES = 10_000
 STREAM_S = 10.0
 """Time between two summaries in a stream, as in Consul."""
@@ -57,6 +57,15 @@ def _gauges(name: str, value: int | float | bool) -> Iterator[tuple[str, float]]
         yield other, value / divisor
 
 
+def _limit_refusals(prefix: str, figures: Figures) -> CounterMetricFamily | None:
+    """Return an agent's refusals as one counter with the label `limit`, or None if there were none."""
+    family = CounterMetricFamily(f"{prefix}_limit_refusals", "Requests refused at each limit", labels=["limit"])
+    for name, value in figures.items():
+        if name.startswith("limit_refusals."):
+            family.add_metric([name.removeprefix("limit_refusals.")], float(value))
+    return family if family.samples else None
+
+
 def exposition(prefix: str, sources: Mapping[str, Figures], label: str = "") -> bytes:
     """Return figures in Prometheus' text format. `sources` has them by the value of `label`."""
     labels = [label] if label else []
@@ -72,6 +81,8 @@ def exposition(prefix: str, sources: Mapping[str, Figures], label: str = "") -> 
                 if family is None:
                     family = found[name] = kind(f"{prefix}_{name}", f"See {given} of coordctl info", labels=labels)
                 family.add_metric(own, number)
+        if refusals := _limit_refusals(prefix, figures):
+            found[refusals.name] = refusals
         texts = {
             name: value
             for name, value in figures.items()
@@ -118,7 +129,7 @@ def _summary(all_figures: Figures) -> Json:
     gauges: list[Json] = []
     counters: list[Json] = []
     for name, value in figures:
-        if name in COUNTERS:
+        if name in COUNTERS or name.startswith("limit_refusals."):
             counters.append({"Name": f"coordd.agent.{name}", "Count": value, "Sum": value, "Labels": {}})
         else:
             gauges.append({"Name": f"coordd.agent.{name}", "Value": float(value), "Labels": {}})
