@@ -10,7 +10,7 @@ from typing import TypeVar
 
 from coordd.access.authorizer import Authorizer
 from coordd.client import request_types
-from coordd.errors import CoorddError, DeniedError, OutcomeUnknownError, request_error
+from coordd.errors import CoorddError, DeniedError, FutureError, OutcomeUnknownError, request_error
 from coordd.messages.client import (
     Body,
     Consistency,
@@ -151,6 +151,8 @@ class Backend:
             found = request_types.expect(
                 await self.requests.ask(ServersRequest(state=True), self.own_token(), REQUEST_S), Servers
             )
+            if self.id and self.id != found.cluster_id:  # a new cluster counts revisions from the start
+                self.revision = 0
             self.id, self.servers = found.cluster_id, found.servers
             self.state = found.state or self.state
             leader = next((one for one in found.servers if one.leader), None)
@@ -236,8 +238,19 @@ class Caller:
         return found
 
     async def look(self, operation: Operation, consistency: Consistency = "default") -> KvOutcome:
-        """Run an operation that only reads."""
-        return self._seen(await self.read(KvRead(operation), KvOutcome, consistency))
+        """Run an operation that only reads. A `stale` read goes on to the leader if its server has
+        not applied a revision that this agent has already reported."""
+        query, reported = KvRead(operation), self.cluster.revision
+        if consistency != "stale":
+            return self._seen(await self.read(query, KvOutcome, consistency))
+        try:
+            outcome = await self.read(query, KvOutcome, "stale")
+            if outcome.revision >= reported:
+                return self._seen(outcome)
+        except FutureError:
+            if isinstance(operation, ReadRange) and operation.revision > reported:
+                raise
+        return await self.look(operation)
 
     async def change(self, operation: Operation) -> KvOutcome:
         result = (await self._written(KvChange(operation))).result
