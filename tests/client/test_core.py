@@ -1181,8 +1181,11 @@ def test_a_cluster_that_was_founded_anew_is_believed_once_it_is_proved_to_be_cur
 def test_a_server_proves_nothing_about_what_was_shown_a_moment_ago() -> None:
     world = World("a", "b")
     first, request = subscribe(world)
-    world.wait(6)
-    world.reply(first, request, view(request, 100, 0))
+    for previous in (0, 97, 98):  # the views keep the server from being probed
+        world.reply(first, request, view(request, (previous or 96) + 1, previous))
+        world.wait(2)
+    world.reply(first, request, view(request, 100, 99))
+    world.fetch()
     world.core.lost(first, world.now)
     second, request = world.one()
     world.reply(second, request, view(request, 50, 0))
@@ -1215,7 +1218,7 @@ def test_an_agent_that_can_not_vouch_for_its_state_keeps_the_subscriptions_until
 
 
 def test_a_server_has_three_seconds_to_say_that_it_is_there() -> None:
-    world = World("a", "b")
+    world = World("a")
     subscribe(world)
     world.wait(12.9)
     server, keepalive = world.sent[-1]

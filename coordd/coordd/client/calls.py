@@ -141,6 +141,13 @@ class Call(msgspec.Struct, eq=False):
         return bool(self.datacenter) or any_server_will_do(self.body)
 
     @property
+    def may_block(self) -> bool:
+        """Return whether this may be a blocking read that another server can take over."""
+        body = self.body
+        waits = body.waits if isinstance(body, Read) else isinstance(body, Elsewhere)
+        return waits and self.policy is Policy.REPEAT and not self.server
+
+    @property
     def may_have_taken_effect(self) -> bool:
         return self.policy.has_effect and (self.doubt is not None or bool(self.attempts))
 

@@ -20,6 +20,8 @@ its own:
 - It renews that registration and the subscriptions every 10 s.
 - It asks for the list of servers every 30 s, and sooner if a server names an unknown leader.
 - It moves subscriptions to another server when theirs is lost (`subscriptions.py`).
+- It probes a server that holds blocking reads or subscriptions after 2 s of silence. They move to
+  another server if the probe gets no response: a host that vanishes closes no connection.
 """
 
 import math
@@ -37,8 +39,17 @@ from coordd.client.exchange import Exchange, Send
 from coordd.client.numbering import Numbering
 from coordd.client.servers import ASK_SECONDS, Doubt, ServerList
 from coordd.client.subscriptions import CREDIT, Subscription, Subscriptions
-from coordd.errors import BusyError, InvalidError, NotFoundError, RequestError, TransportError, request_error
+from coordd.errors import (
+    BusyError,
+    DeniedError,
+    InvalidError,
+    NotFoundError,
+    RequestError,
+    TransportError,
+    request_error,
+)
 from coordd.messages.client import (
+    BeatTaken,
     Body,
     Credit,
     Error,
@@ -71,6 +82,9 @@ _REGISTER_PAUSE_SECONDS = 600.0
 """Time after a refused registration in which writes that can do without a number don't ask for one.
 If the servers have no room for another client, each attempt costs such a write up to
 `_REGISTER_SECONDS`."""
+_REGISTER_DENIED_SECONDS = 30.0
+"""The same after a denial, which costs a write one round trip. The token may be created later."""
+_PROBE_IDLE_SECONDS = 2.0
 _KEEPALIVE_SECONDS = 10.0
 _KEEPALIVE_PATIENCE = 3.0
 _CURRENT_SECONDS = 5.0
@@ -112,7 +126,7 @@ class ClientCore:
         """With a `datacenter`, the servers pass all requests of the application on to that one."""
         self.datacenter = datacenter
         self.servers = ServerList(seeds, rng, other_keys)
-        self.token = token
+        self._token = token
         self.rng = rng
         self._name = name
         self._numbering = Numbering()
@@ -131,6 +145,8 @@ class ClientCore:
         self._registering = False
         self._unregistered_until = now
         """Until then, calls with `or_once` go without a number: a registration was refused."""
+        self._registration_error = ""
+        self._logged_unregistered = False
         # An agent forwards everything, so the servers' addresses are not needed.
         self._list_at = math.inf if self.servers.agent else now
         self._listed_at = now - _LIST_SECONDS
@@ -138,6 +154,21 @@ class ClientCore:
         """Pause between requests for the list while none of its servers can be reached. Doubles."""
         self._keepalive_at = now + _KEEPALIVE_SECONDS
         self._doubt = Doubt()
+        self._heard_at: dict[str, float] = {}
+        """When each connected server last sent a frame."""
+        self._probing: set[str] = set()
+        self._probe_at = math.inf
+        self._probe_idle = _PROBE_IDLE_SECONDS
+
+    @property
+    def token(self) -> str:
+        """The client's own token. A new one may register at once, even if the last one was refused."""
+        return self._token
+
+    @token.setter
+    def token(self, token: str) -> None:
+        if token != self._token:
+            self._token, self._unregistered_until = token, -math.inf
 
     def sibling(self, seeds: Mapping[str, str], now: float, datacenter: str = "") -> "ClientCore":
         """Return a core of the same client for another cluster."""
@@ -173,7 +204,9 @@ class ClientCore:
         datacenter = "" if isinstance(body, Elsewhere | DatacentersRequest) else self.datacenter
         if datacenter:
             demand_crossing(body, server, datacenter)
-        numbered = numbered and not (or_once and now < self._unregistered_until)
+        if numbered and or_once and now < self._unregistered_until:
+            numbered = False
+            self._log_unregistered()
         policy = Policy.NUMBER if numbered else policy_of(body)
         patience = timeout if server else patience
         token = self.token if token is None else token
@@ -186,6 +219,8 @@ class ClientCore:
         if done is not None:
             self._own[call] = done
         self._exchange.admit(call)
+        if call.may_block:
+            self._schedule_probe(now + self._probe_idle)
         if call.policy is Policy.NUMBER:
             self._numbering.waiting[call] = None
             self._number(now)
@@ -224,6 +259,7 @@ class ClientCore:
             self.lost(server, now)
         self._numbering.expired()
         self._registering = False
+        self._probing.clear()
         self._completed.clear()
         self._views.clear()
 
@@ -273,6 +309,7 @@ class ClientCore:
     def lost(self, server: str, now: float) -> None:
         """Report a lost connection. Its calls and its subscriptions move to other servers."""
         self.servers.lost(server)
+        self._heard_at.pop(server, None)
         self._exchange.lost(server, now)
         self._leave(server, now)
         self._settle(now)
@@ -294,6 +331,9 @@ class ClientCore:
             reply = decode_reply(frame)
         except TransportError:
             return
+        self._heard_at[server] = now
+        if isinstance(reply.body, BeatTaken):  # large clusters slow heartbeats down, and probes must not undo that
+            self._probe_idle = max(_PROBE_IDLE_SECONDS, reply.body.interval_ms / 1000 + PATIENCE_SECONDS)
         if self._exchange.answered(server, reply.id, reply.body, now):
             self._settle(now)
             return
@@ -319,6 +359,8 @@ class ClientCore:
                 self._ask_for_list(now)
             if self._keepalive_at <= now:
                 self._keep_alive(now)
+            if self._probe_at <= now:
+                self._probe_idle_servers(now)
         self._settle(now)
 
     @property
@@ -326,7 +368,7 @@ class ClientCore:
         """The time at which `tick` must be called, or None if nothing is planned."""
         times = [] if (first := self._exchange.next_deadline) is None else [first]
         if self.servers.up:
-            times += [self._list_at, self._keepalive_at]
+            times += [self._list_at, self._keepalive_at, self._probe_at]
             if self._subscriptions.unplaced:
                 times += [each.retry_at for each in self._subscriptions.unplaced.values()]
             times += [self._end_at] if self._ends_unsent else []
@@ -401,13 +443,18 @@ class ClientCore:
             body = Write(msgspec.Raw(encode(RegisterClient(self._name, self.rng.getrandbits(62) + 1))))
             # Not longer than the writes can wait. An agent reports the reason of a failure only when the time is over.
             longest = max(call.deadline for call in self._numbering.waiting) - now
-            self._ask(body, now, self._registered, timeout=min(_REGISTER_SECONDS, longest))
+            self._ask(body, now, partial(self._registered, self.token), timeout=min(_REGISTER_SECONDS, longest))
 
-    def _registered(self, result: Result, now: float) -> None:
+    def _registered(self, token: str, result: Result, now: float) -> None:
         self._registering = False
         match result:
             case Written(result=Done(index=client)):
                 self._numbering.registered(client)
+                if self._logged_unregistered:
+                    self._logged_unregistered = False
+                    self.complaints.append("client registration succeeded: writes are deduplicated again")
+                self._number(now)
+            case _ if token != self.token:
                 self._number(now)
             case Written(result=Failure(code="conflict")):
                 self._number(now)  # an earlier attempt succeeded, but its answer was lost: register again
@@ -417,21 +464,33 @@ class ClientCore:
                 self._fail_waiting(result, now)
             case _:
                 if isinstance(result, BusyError):
-                    self._send_once(now)
+                    self._send_once(result, now)
                 # Try again for as long as writes wait. Each of them ends by its own deadline.
                 self._number(now)
 
     def _fail_waiting(self, error: RequestError, now: float) -> None:
-        self._send_once(now)
+        self._send_once(error, now)
         for call in list(self._numbering.waiting):
             self._exchange.complete(call, error)
 
-    def _send_once(self, now: float) -> None:
+    def _send_once(self, error: RequestError, now: float) -> None:
         """Send the waiting writes that can do without a number, and don't ask for a registration
         for others like them for a while."""
-        self._unregistered_until = now + _REGISTER_PAUSE_SECONDS
+        self._unregistered_until = now + (
+            _REGISTER_DENIED_SECONDS if isinstance(error, DeniedError) else _REGISTER_PAUSE_SECONDS
+        )
+        self._registration_error = error.text
         for call in [call for call in self._numbering.waiting if call.or_once]:
+            self._log_unregistered()
             self._exchange.send_once(call, now)
+
+    def _log_unregistered(self) -> None:
+        if not self._logged_unregistered:
+            self._logged_unregistered = True
+            self.complaints.append(
+                f"client registration failed ({self._registration_error}): writes are sent without deduplication, "
+                "and are not retried if the leader fails"
+            )
 
     def _ask_for_list(self, now: float) -> None:
         self._listed_at, self._list_at = now, now + _LIST_SECONDS
@@ -511,6 +570,35 @@ class ClientCore:
 
         return done
 
+    # --- probes ------------------------------------------------------------------------------------------------------
+
+    def _schedule_probe(self, at: float) -> None:
+        if not self.servers.agent:  # the agent probes its servers, and has no substitute
+            self._probe_at = min(self._probe_at, at)
+
+    def _probe_idle_servers(self, now: float) -> None:
+        """Probe each server that holds blocking reads or subscriptions and has been silent."""
+        self._probe_at = math.inf
+        servers = self._exchange.blocking_servers() | {each.server for each in self._subscriptions.placed()}
+        if servers or self._exchange.open:  # a blocking read may be between two attempts
+            self._schedule_probe(now + self._probe_idle)
+        for server in sorted(servers - self._probing):
+            due = self._heard_at.get(server, -math.inf) + self._probe_idle
+            if due > now:
+                self._schedule_probe(due)
+            elif len(self.servers.up) > 1:
+                self._probing.add(server)
+                done = partial(self._probed, server, now)
+                self._ask(ServersRequest(), now, done, timeout=_KEEPALIVE_PATIENCE, server=server)
+
+    def _probed(self, server: str, sent_at: float, result: Result, now: float) -> None:
+        """Move blocking reads and subscriptions away if the server has sent nothing since the probe."""
+        self._probing.discard(server)
+        if self._heard_at.get(server, -math.inf) < sent_at and server in self.servers.up:
+            self.servers.suspect(server, now)
+            self._exchange.move_blocking(server, now)
+            self._leave(server, now)
+
     # --- subscriptions -----------------------------------------------------------------------------------------------
 
     def _place(self, subscription: Subscription, now: float, avoid: str = "") -> None:
@@ -522,6 +610,7 @@ class ClientCore:
 
     def _place_at(self, server: str, subscription: Subscription, now: float) -> None:
         self._subscriptions.place(subscription, server)
+        self._schedule_probe(now + self._probe_idle)
         credit = CREDIT - subscription.unread  # may be 0: reading the views that are there returns credit
         self._say(subscription, Subscribe(subscription.number, subscription.query, credit), now, subscription.request)
 

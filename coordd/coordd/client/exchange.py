@@ -110,6 +110,23 @@ class Exchange:
             call.avoid = server
             self._after_loss(call, now)
 
+    def blocking_servers(self) -> set[str]:
+        """Return the servers at which blocking reads wait."""
+        return {call.attempts[request] for request, call in self._blocking_attempts()}
+
+    def move_blocking(self, server: str, now: float) -> None:
+        """Send the blocking reads that wait at an unresponsive server to another one too."""
+        for request, call in self._blocking_attempts():
+            if call.attempts[request] == server:
+                self._unanswered(call, request, now)
+
+    def _blocking_attempts(self) -> list[tuple[int, Call]]:
+        return [
+            (request, call)
+            for request, call in self._attempts.items()
+            if call.may_block and request not in call.overdue
+        ]
+
     def awaits_once(self, servers: Set[str]) -> bool:
         """Return whether one of these still has to answer a request that must not be repeated."""
         return bool(servers) and any(
@@ -146,7 +163,7 @@ class Exchange:
             elif request == 0:
                 call.waiting = False
                 self.dispatch(call, now)
-            elif request in call.attempts:
+            elif request in call.attempts and request not in call.overdue:
                 self._unanswered(call, request, now)
 
     def abandon(self) -> list[Call]:
