@@ -5,9 +5,10 @@ is run again. So the newest state is always acted upon, even if states in betwee
 `--state` this holds across restarts too, because the file is written after each success.
 """
 
+import shutil
 import sys
 import time
-from functools import partial
+from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -22,6 +23,7 @@ from coordd_cli.render import as_json, visible
 from coordd_cli.signals import Reload, exit_on_sigterm, reload_on_sighup
 from coordd_cli.watching.handler import growing_pause, print_patiently, run_handler
 from coordd_cli.words import completion
+from coordd_cli.words.nouns import arguments_before_separator
 
 if TYPE_CHECKING:
     from coordd_cli.watching.changes import Change, Seen
@@ -53,7 +55,9 @@ def watch(
     changes: Annotated[
         bool, typer.Option("--changes", help="Of keys: each change once and in order, from the cluster's history.")
     ] = False,
-    since: Annotated[int | None, typer.Option(help="With --changes: begin behind this index, not now.", min=0)] = None,
+    since: Annotated[
+        int | None, typer.Option(help="With --changes: begin after this index, unless --state has a later one.", min=0)
+    ] = None,
 ) -> None:
     """Run a command whenever something has changed, or print the changes: coordctl watch service web -- COMMAND.
 
@@ -71,13 +75,29 @@ def watch(
         raise UsageError("only keys have a history: coordctl watch kv NAME --changes")
     if since is not None and not changes:
         raise UsageError("--since needs --changes")
+    arguments = arguments or []
+    if name and arguments_before_separator() < 2:
+        name, arguments = _name_and_command(kind, [name, *arguments], call.render.note)
     exit_on_sigterm()
     reload = reload_on_sighup()
-    watched = _Watch(call, arguments or [], as_json or call.render.json, state)
+    watched = _Watch(call, arguments, as_json or call.render.json, state)
     if changes:
         watched.run_for_each(name, since)
     else:
         watched.run(kind, name, reload)
+
+
+def _name_and_command(kind: str, words: list[str], note: Callable[[str], None]) -> tuple[str, list[str]]:
+    """Split the words after `--` if no name precedes it. The first word may still be the name, as in
+    `watch kv -- -x`, so it starts the command only if it looks like a program."""
+    first, *rest = words
+    is_program = shutil.which(first) is not None or first.startswith(("./", "../"))
+    is_bare_key = kind in ("kv", "lock") and not rest and "/" not in first
+    if is_program and not is_bare_key:
+        return "", words
+    if is_program or (kind not in ("kv", "lock") and not first.startswith("-")):
+        note(f"watching {kind} {first!r}; to run it as a command for all, use: coordctl watch {kind} '' -- COMMAND")
+    return first, rest
 
 
 class _Watch:
@@ -119,8 +139,9 @@ class _Watch:
     def run_for_each(self, name: str, since: int | None) -> None:
         """Act on each write to the cluster, in order, with all its changes together. A write whose
         action fails is tried again before the next one."""
-        from coordd.client import Changes, Client
+        from coordd.client import Client
         from coordd_cli.watching.changes import Seen, changes_of
+        from coordd_cli.watching.history import resume
 
         seen, client = self._load(), self._call.lasting_link.client
         if not isinstance(client, Client):
@@ -128,15 +149,12 @@ class _Watch:
                 "changes are not told over HTTP: name the agent's socket with --agent, or servers with --server"
             )
         pause = growing_pause()
-        begin = Changes(seen.index, (), seen.cluster) if seen.index else None
-        for one in client.changes(name.removesuffix("*"), since=since if since is not None else begin):
+        for one in resume(client, name.removesuffix("*"), seen, since):
             changes = changes_of(one.events, name)
-            for step in (
-                partial(self._act, one.index, changes, []),
-                partial(self._keep, Seen(one.index, cluster=one.cluster)),
-            ):
-                while changes and (seconds := pause.after(step())) is not None:
-                    time.sleep(seconds)
+            while changes and (seconds := pause.after(self._act(one.index, changes, []))) is not None:
+                time.sleep(seconds)
+            while (seconds := pause.after(self._keep(Seen(one.index, cluster=one.cluster)))) is not None:
+                time.sleep(seconds)
 
     def _act(self, index: int, changes: "list[Change]", items: list[object]) -> bool:
         if not self._arguments:

@@ -21,6 +21,7 @@ from coordd_cli.words import habits
 
 _EVERYWHERE = ("help", "version")
 _LISTING = ("list", "list-peers")
+_BEFORE_SEPARATOR = "coordd.arguments_before_separator"
 
 
 def noun(help: str) -> typer.Typer:
@@ -150,6 +151,7 @@ def explain_options(command: click.Command) -> None:
     def parse_args(ctx: click.Context, args: list[str]) -> list[str]:
         args = habits.with_index(args) if takes_index else args
         args = _with_program_apart(command, args)
+        ctx.meta[_BEFORE_SEPARATOR] = len([*_places_of_words(command.params, args)])
         typed = list(args)
         if not isinstance(command, click.Group) and (told := habits.about_server(typed, _words(ctx))):
             ctx.fail(told)
@@ -174,6 +176,11 @@ def explain_options(command: click.Command) -> None:
             raise click.NoSuchOption(shown, text, error.possibilities, ctx) from None
 
     command.parse_args = parse_args  # type: ignore[method-assign]
+
+
+def arguments_before_separator() -> int:
+    """Return how many positional arguments of the running command precede `--`."""
+    return int(click.get_current_context().meta[_BEFORE_SEPARATOR])
 
 
 def _places_of_words(options: Sequence[click.Parameter], args: Sequence[str]) -> Iterator[int]:

@@ -65,6 +65,11 @@ class Following:
         self._open: tuple[KvEvent, ...] = ()
         """Events of the last write on the page, if the next page may have more of that write."""
 
+    @property
+    def cluster_id(self) -> str:
+        """The id of the cluster that counts the indexes, or "" before the first page."""
+        return self._cluster_id
+
     def next(self) -> Ask[ReadResult]:
         return request_types.read(self._query, index=self._index, wait=_WAIT_SECONDS)
 

@@ -1,0 +1,44 @@
+"""Follow the key history for `coordctl watch --changes`, from a saved position or `--since`."""
+
+from collections.abc import Iterator
+from contextlib import suppress
+
+from coordd.client import Changes, Client
+from coordd.client.changes import Following, begin
+from coordd.client.with_threads.following import patiently
+from coordd.errors import CompactedError
+from coordd_cli.watching.changes import Seen
+
+
+def resume(client: Client, prefix: str, saved: Seen, since: int | None) -> Iterator[Changes]:
+    """Yield the starting position, without events, and then every write after it.
+
+    The later of `saved` and `since` is the start, so a restart with the same options repeats nothing.
+    `since` also replaces a saved position that the cluster rejects. Raises: as `Client.changes`.
+    """
+    if obstacle := client.agent_obstacle():
+        raise obstacle
+    if saved.index and since is None:
+        return _open(client, prefix, saved.index, saved.cluster)
+    if saved.index and since is not None and saved.index >= since:
+        with suppress(CompactedError):
+            return _open(client, prefix, saved.index, saved.cluster)
+    return _open(client, prefix, since, "")
+
+
+def _open(client: Client, prefix: str, index: int | None, cluster: str) -> Iterator[Changes]:
+    """Read the first page at once, so that only a position that the cluster accepts is saved."""
+    now = client.follow(begin(prefix, index))
+    start = now.index if isinstance(now, Changes) else now
+    following = Following(prefix, Changes(start, (), cluster), previous=False)
+
+    def next_page() -> list[Changes]:
+        return list(following.take(patiently(client.ask, following.next())))
+
+    def writes(first_page: list[Changes]) -> Iterator[Changes]:
+        yield Changes(start, (), following.cluster_id)
+        yield from first_page
+        while True:
+            yield from next_page()
+
+    return writes(next_page())
