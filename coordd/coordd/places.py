@@ -18,6 +18,7 @@ Every queue, cache and wait that strangers can fill has such places.
 - **A place is free as soon as its client goes**, also if it cancels its request or is cut off.
 """
 
+import hashlib
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager
@@ -29,6 +30,7 @@ RESERVED = 16
 """One of so many places is left for trusted callers."""
 
 _MOST_ACCEPTED = 4096
+_MAX_KEY_LENGTH = 64
 
 
 class Share(NamedTuple):
@@ -109,20 +111,34 @@ class Places:
             self.leave(caller)
 
 
+def token_key(token: str) -> str | bytes:
+    """Return a cache key of bounded size for a token, whose length the caller chooses."""
+    if len(token) <= _MAX_KEY_LENGTH:
+        return token
+    return hashlib.sha256(token.encode(errors="surrogatepass")).digest()
+
+
 class Accepted:
-    """The tokens that were accepted last. Only these have shares of their own."""
+    """The tokens that were accepted last. Only these have shares of their own. The anonymous token
+    never has one, because anybody can use it."""
 
     def __init__(self) -> None:
-        self._tokens: OrderedDict[str, None] = OrderedDict()
+        self._tokens: OrderedDict[str | bytes, None] = OrderedDict()
 
     def __contains__(self, token: str) -> bool:
-        return token in self._tokens
+        return token_key(token) in self._tokens
 
     def add(self, token: str) -> None:
-        self._tokens[token] = None
-        self._tokens.move_to_end(token)
+        if token in ("", "anonymous"):
+            return
+        key = token_key(token)
+        self._tokens[key] = None
+        self._tokens.move_to_end(key)
         if len(self._tokens) > _MOST_ACCEPTED:
             self._tokens.popitem(last=False)
+
+    def discard(self, token: str) -> None:
+        self._tokens.pop(token_key(token), None)
 
 
 class Held:

@@ -3,9 +3,15 @@ answers.
 
 While no server can be reached, the last known permissions of a token stay valid for a day. A token
 that the agent has never seen may do nothing then, unless access control was off when a server last
-answered.
+answered. A slow server is treated the same: after a short wait the request goes on with the cached
+permissions, and the lookup completes in the background.
+
+Valid tokens have a cache of their own, so invented tokens can't evict them.
 """
 
+import asyncio
+import contextlib
+import math
 import time
 from collections import OrderedDict
 from collections.abc import Mapping
@@ -13,34 +19,90 @@ from typing import NamedTuple
 
 from coordd.access.authorizer import ALLOW_ALL, Authorizer, authorizer_of
 from coordd.client import request_types
-from coordd.errors import CoorddError, DeniedError, NoLeaderError
+from coordd.errors import BusyError, CoorddError, DeniedError, NoLeaderError
 from coordd.messages.client import Consistency, Read, ReadResult
 from coordd.messages.query import ResolveToken, TokenRules
+from coordd.places import Accepted, token_key
 from coordd_agent.cluster.client import ClusterClient
+from coordd_agent.faults import answerable
+from coordd_agent.limits import record_refusal
 
 KEPT_S = 5.0
 HELD_S = 24 * 3600.0
 """How long a token stays valid while no server can be asked. It may have been deleted meanwhile."""
+REFRESH_WAIT_S = 0.05
+"""How long requests wait for the refresh of permissions that are not known to have changed."""
+CHANGED_WAIT_S = 1.0
+"""The same after a token, role or policy has changed."""
+MAX_LOOKUPS = 1024
+"""Concurrent lookups of tokens that are not known to be valid."""
 _MAX_TOKENS = 1024
+_MAX_RULES_BYTES = 16 * 1024 * 1024
+_MAX_TOKEN_LENGTH = 4096
+"""Servers refuse longer tokens, so the agent does not send them."""
 _ASK_S = 5.0
 MOST_ASKED = 4
+
+_Key = str | bytes
 
 
 class _Known(NamedTuple):
     at: float
+    """When the entry was last refreshed, or -inf if the permissions may have changed since."""
     authorizer: Authorizer | None
     """None if there is no such token."""
     told_at: float
     rules: TokenRules | None = None
 
+    @property
+    def size(self) -> int:
+        return sum(map(len, self.rules.rules)) if self.rules is not None else 0
+
+
+class _Lookup(NamedTuple):
+    task: "asyncio.Task[_Known | CoorddError]"
+    started_at: float
+
+
+class _TokenCache:
+    """An LRU cache, bounded by the number of tokens and the size of their rules."""
+
+    def __init__(self) -> None:
+        self.entries: OrderedDict[_Key, _Known] = OrderedDict()
+        self._bytes = 0
+
+    def put(self, key: _Key, known: _Known) -> None:
+        self.remove(key)
+        while self.entries and (len(self.entries) >= _MAX_TOKENS or self._bytes + known.size > _MAX_RULES_BYTES):
+            self.remove(next(iter(self.entries)))
+        self.entries[key] = known
+        self._bytes += known.size
+
+    def remove(self, key: _Key) -> None:
+        if (known := self.entries.pop(key, None)) is not None:
+            self._bytes -= known.size
+
+    def invalidate(self) -> None:
+        self.entries = OrderedDict((key, known._replace(at=-math.inf)) for key, known in self.entries.items())
+
 
 class Authorizers:
-    def __init__(self, cluster: ClusterClient) -> None:
+    def __init__(self, cluster: ClusterClient, *, remote: bool = False) -> None:
+        """`remote` is for another datacenter, whose changes nobody reports by calling `forget`."""
         self.enabled: bool | None = None
         """Whether access control is on. None if no server has answered yet."""
+        self.accepted = Accepted()
+        """Tokens that a server has accepted. Each has its own share of the agent's quotas."""
         self._cluster = cluster
-        self._known: OrderedDict[str, _Known] = OrderedDict()
+        self._remote = remote
+        self._valid = _TokenCache()
+        self._unverified = _TokenCache()
+        """Tokens that don't exist, or that were looked up while access control was off."""
+        self._lookups: dict[_Key, _Lookup] = {}
+        """The running lookups that began after the last change."""
+        self._tasks: set[asyncio.Task[_Known | CoorddError]] = set()
         self._changes = 0
+        self._changed_at = -math.inf
         self._asking = 0
         self._connects_until = time.monotonic() + _ASK_S
         """An agent that has just started is not connected yet, so questions wait until then."""
@@ -48,12 +110,14 @@ class Authorizers:
     async def of(self, token: str) -> Authorizer:
         """Return the authorizer of a token. Raises: DeniedError if there is no such token;
         RequestError if no server can be asked and nothing is known about it."""
-        known = self._known.get(token)
+        known = self._cached(token)
         if known is None or time.monotonic() - known.at > KEPT_S:
-            known = await self._ask(token, known)
-        if known.authorizer is None:
+            authorizer = await self._refresh(token, known)
+        else:
+            authorizer = known.authorizer
+        if authorizer is None:
             raise DeniedError("ACL token not found: it is unknown, or was deleted")
-        return known.authorizer
+        return authorizer
 
     def is_management(self, token: str) -> bool:
         """Return the same as `is_known_management`, but True if access control is off."""
@@ -63,7 +127,7 @@ class Authorizers:
         """Return whether this is known to be a management token, without asking a server."""
         if self.enabled is False:
             return False
-        known = self._known.get(token)
+        known = self._cached(token)
         return known is not None and known.authorizer is not None and known.authorizer.unrestricted
 
     async def proves_management(self, token: str) -> bool:
@@ -82,7 +146,7 @@ class Authorizers:
 
     def rules_of(self, token: str) -> TokenRules | None:
         """Return what a server has last said of this token, or None."""
-        known = self._known.get(token)
+        known = self._cached(token)
         return known.rules if known is not None else None
 
     def restore(self, enabled: bool | None, rules: Mapping[str, TokenRules | None]) -> None:
@@ -90,10 +154,10 @@ class Authorizers:
         self.enabled = enabled
         for token, one in rules.items():
             if one is not None:
-                self._known[token] = _Known(float("-inf"), authorizer_of(one), time.monotonic(), one)
+                self._store(token, _Known(-math.inf, authorizer_of(one), time.monotonic(), one))
 
     def known(self, token: str) -> Authorizer | None:
-        known = self._known.get(token)
+        known = self._cached(token)
         if known is None:
             return ALLOW_ALL if self.enabled is False else None
         return known.authorizer
@@ -102,32 +166,94 @@ class Authorizers:
         """Discard the cached permissions after a token, role or policy has changed. While no server
         is reachable, the agent keeps using them."""
         self._changes += 1
-        self._known = OrderedDict((token, one._replace(at=float("-inf"))) for token, one in self._known.items())
+        self._changed_at = time.monotonic()
+        self._lookups.clear()
+        self._valid.invalidate()
+        self._unverified.invalidate()
 
-    async def _ask(self, token: str, earlier: _Known | None) -> _Known:
-        changes = self._changes
-        known = await self._asked(token, earlier)
-        if changes != self._changes:  # the answer may be from before the change
-            self._known[token] = known._replace(at=float("-inf"))
+    def _cached(self, token: str) -> _Known | None:
+        key = token_key(token)
+        if (known := self._valid.entries.get(key)) is not None:
+            return known
+        known = self._unverified.entries.get(key)
+        if known is not None and known.authorizer is not None and self.enabled:
+            return None  # the entry allows everything, and is from before access control was turned on
         return known
 
-    async def _asked(self, token: str, earlier: _Known | None) -> _Known:
+    def _fallback(self, known: _Known | None) -> _Known | None:
+        """Return the permissions that apply if no server answers, or None if there are none."""
+        now = time.monotonic()
+        if self.enabled is False:
+            return _Known(
+                now, ALLOW_ALL, now, known.rules if known and known.rules and not known.rules.enabled else None
+            )
+        return known._replace(at=now) if known is not None and now - known.told_at < HELD_S else None
+
+    async def _refresh(self, token: str, known: _Known | None) -> Authorizer | None:
+        """Look a token up, and wait only briefly if there is a fallback. Raises: RequestError."""
+        if len(token) > _MAX_TOKEN_LENGTH:
+            return ALLOW_ALL if self.enabled is False else None
+        lookup = self._lookups.get(token_key(token))
+        if lookup is None:
+            if len(self._tasks) >= MAX_LOOKUPS and token_key(token) not in self._valid.entries:
+                if self.enabled is False:
+                    return ALLOW_ALL
+                record_refusal("token_lookups", f"{MAX_LOOKUPS} unknown tokens are being looked up")
+                raise BusyError("too many unknown tokens are being looked up; try again later")
+            lookup = self._start_lookup(token)
+        if (fallback := self._fallback(known)) is not None and fallback.authorizer is not None:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(lookup.started_at + self._wait_s(known) - time.monotonic()):
+                    await asyncio.shield(lookup.task)
+            # Access control may have been turned on, or the token deleted, during the wait.
+            if not lookup.task.done() and (fallback := self._fallback(self._cached(token))) is not None:
+                return fallback.authorizer
+        if isinstance(result := await asyncio.shield(lookup.task), CoorddError):
+            raise result.with_traceback(None)
+        return result.authorizer
+
+    def _wait_s(self, known: _Known | None) -> float:
+        is_invalidated = self.enabled is not False and known is not None and known.at == -math.inf
+        may_have_changed = self._remote or is_invalidated or time.monotonic() - self._changed_at < CHANGED_WAIT_S
+        return CHANGED_WAIT_S if may_have_changed else REFRESH_WAIT_S
+
+    def _start_lookup(self, token: str) -> _Lookup:
+        task = asyncio.get_running_loop().create_task(self._look_up(token, self._changes))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        lookup = self._lookups[token_key(token)] = _Lookup(task, time.monotonic())
+        return lookup
+
+    async def _look_up(self, token: str, changes: int) -> _Known | CoorddError:
+        """Fetch and cache the permissions. Errors are returned, because all callers may have left."""
+        try:
+            known = await self._fetch(token)
+        except Exception as error:
+            return answerable(error)
+        finally:
+            if changes == self._changes:
+                del self._lookups[token_key(token)]
+        if changes == self._changes:
+            self._store(token, known)
+        elif (newer := self._cached(token)) is None or newer.at == -math.inf:
+            self._store(token, known._replace(at=-math.inf))  # the answer may be from before the change
+        return known
+
+    async def _fetch(self, token: str) -> _Known:
         try:
             if not self._cluster.connected and time.monotonic() > self._connects_until:
                 raise NoLeaderError("no server can be reached")
             rules = await self._rules(token)
         except DeniedError:
-            return self._keep(token, None)
+            return _Known(time.monotonic(), None, time.monotonic())
         except CoorddError as error:
             # This is cached like an answer. Otherwise each request would wait for servers that
             # can't be reached.
-            if earlier is not None and time.monotonic() - earlier.told_at < HELD_S:
-                return self._keep(token, earlier.authorizer, earlier.told_at, earlier.rules)
-            if self.enabled is False:
-                return self._keep(token, ALLOW_ALL)
+            if (fallback := self._fallback(self._cached(token))) is not None:
+                return fallback
             raise NoLeaderError("no server can be asked what this token may do") from error
         self.enabled = rules.enabled
-        return self._keep(token, authorizer_of(rules), rules=rules)
+        return _Known(time.monotonic(), authorizer_of(rules), time.monotonic(), rules)
 
     async def _rules(self, token: str) -> TokenRules:
         """Ask any server for the rules of a token. If it does not know the token, ask the leader:
@@ -144,12 +270,13 @@ class Authorizers:
         reply = await self._cluster.ask(request_types.relay(Read(ResolveToken(), consistency), token, _ASK_S))
         return request_types.expect(request_types.expect(reply, ReadResult).value, TokenRules)
 
-    def _keep(
-        self, token: str, authorizer: Authorizer | None, told_at: float | None = None, rules: TokenRules | None = None
-    ) -> _Known:
-        now = time.monotonic()
-        known = self._known[token] = _Known(now, authorizer, now if told_at is None else told_at, rules)
-        self._known.move_to_end(token)
-        if len(self._known) > _MAX_TOKENS:
-            self._known.popitem(last=False)
-        return known
+    def _store(self, token: str, known: _Known) -> None:
+        key = token_key(token)
+        if known.rules is not None and known.rules.enabled:
+            self._unverified.remove(key)
+            self._valid.put(key, known)
+            self.accepted.add(token)
+        else:
+            self._valid.remove(key)
+            self._unverified.put(key, known)
+            self.accepted.discard(token)

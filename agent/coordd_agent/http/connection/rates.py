@@ -6,7 +6,10 @@ tokens have no limit, so that operators get through a flood.
 
 import time
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
+
+from coordd.places import token_key
+from coordd_agent.limits import record_refusal
 
 BURST_S = 2.0
 MOST_BUCKETS = 8_192
@@ -27,7 +30,7 @@ class Rates:
         self.per_second = per_second
         self._unbounded = unbounded
         self._clock = clock
-        self._buckets: OrderedDict[tuple[str, str], tuple[float, float]] = OrderedDict()
+        self._buckets: OrderedDict[tuple[str, Hashable], tuple[float, float]] = OrderedDict()
         """By kind ("token" or "host") and name: the requests left, and when that was calculated."""
 
     def allow(self, token: str, host: str) -> bool:
@@ -35,7 +38,7 @@ class Rates:
         programs are limited by their tokens alone."""
         if not self.per_second or self._unbounded(token):
             return True
-        keys = [("token", token)] if token else []
+        keys: list[tuple[str, Hashable]] = [("token", token_key(token))] if token else []
         keys += [("host", host)] if host else []
         now = self._clock()
         filled = [(key, self._filled(key, now)) for key in keys]
@@ -45,9 +48,11 @@ class Rates:
             self._buckets.move_to_end(key)
         while len(self._buckets) > MOST_BUCKETS:
             self._buckets.popitem(last=False)
+        if not allowed:
+            record_refusal("rate", f"more than {self.per_second} requests per second", setting="http.requests_per_s")
         return allowed
 
-    def _filled(self, key: tuple[str, str], now: float) -> float:
+    def _filled(self, key: tuple[str, Hashable], now: float) -> float:
         most = self.per_second * BURST_S
         left, at = self._buckets.get(key, (most, now))
         return min(most, left + (now - at) * self.per_second)

@@ -80,10 +80,12 @@ def lacks_certificate(transport: asyncio.BaseTransport) -> bool:
 
 
 def common_name(transport: asyncio.BaseTransport) -> str:
-    """Return the common name in the client's certificate, which TLS has checked, or ""."""
+    """Return the common name in the client's certificate, which TLS has checked, or "" unless there
+    is exactly one. Programs disagree on which of several names counts."""
     shown: ssl.SSLObject | None = transport.get_extra_info("ssl_object")
     subject: Any = (shown.getpeercert() or {}).get("subject", ()) if shown is not None else ()
-    return next((value for part in subject for name, value in part if name == "commonName"), "")
+    names = [value for part in subject for name, value in part if name == "commonName"]
+    return names[0] if len(names) == 1 else ""
 
 
 def _read(settings: TlsSettings) -> ssl.SSLContext:
