@@ -3,14 +3,22 @@ history still has.
 
 A watch keeps nothing but its position. It asks for the changes after that, sends them, and asks
 again when the client has taken them. So a slow client delays only its own stream.
+
+A progress response with the revision R applies to all watches of its stream: clients resume each of
+them at R + 1. So every event up to R must precede the response, and no later event may. Watches
+advance independently, so the stream sets a barrier at R. It holds back later events until all
+watches have reached R and the response is queued.
 """
 
 import asyncio
 import contextlib
 import math
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Sequence
-from typing import Any
+from bisect import bisect_right
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
+from itertools import repeat
+from operator import attrgetter
+from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
@@ -27,28 +35,33 @@ from coordd.errors import (
     RequestError,
     TimedOutError,
 )
-from coordd.messages.client import Read, ReadResult
+from coordd.messages.client import Consistency, Read, ReadResult
 from coordd.messages.keyspace import BEHIND_ALL, GetHistory, HistoryInfo, KvEvents, ListKvEvents
 from coordd.places import OverShareError
 from coordd.types import Index
-from coordd_agent.etcd.caller import Caller
+from coordd_agent.etcd.caller import REQUEST_S, Caller
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.connection.wire import Message
 from coordd_agent.etcd.errors import EtcdError
 from coordd_agent.etcd.keys import ALL, range_of
 from coordd_agent.etcd.method import Method
 from coordd_agent.etcd.pages import Event, Page
+from coordd_agent.limits import record_refusal
 
-MOST_WATCHES = 10_000
-"""Most watches on one stream."""
+MOST_WATCHES = 100_000
+"""Maximum number of watches on one stream."""
 WAIT_MS = 30_000
 FRAGMENT_BYTES = 1536 * 1024
-MOST_UNSENT = 4
-"""Most responses of one stream that wait for the client."""
 PAUSE_S = 0.2
 """Pause before the cluster is asked again after an error."""
+LEADER_TIMEOUT_S = 2.0
+"""How long a progress request waits for the leader before it turns to any server."""
+_PARALLEL_READS = 16
+"""Maximum number of concurrent reads for the progress requests of one stream."""
 _NO_WATCH = -1
 _NAMES = {3: "InvalidArgument", 7: "PermissionDenied", 16: "Unauthenticated"}
+
+T = TypeVar("T")
 
 
 async def follow(caller: Caller, query: ListKvEvents, wait_ms: int = WAIT_MS) -> AsyncGenerator[Page]:
@@ -87,71 +100,150 @@ async def next_change(caller: Caller, query: ListKvEvents) -> KvEvents:
     raise InvariantError("following never ends by itself")
 
 
+class _Timeline:
+    """What one stream has sent of one cluster's revisions. Each Raft group counts its own."""
+
+    def __init__(self, group: int, cluster_id: str) -> None:
+        self._group = group
+        self._cluster_id = cluster_id
+        self.sent: Index = 0
+        """The highest revision in any response."""
+        self.barrier: Index | None = None
+        """While this is set, no response may name a higher revision."""
+        self._lifted = asyncio.Event()
+
+    def includes(self, result: ReadResult) -> bool:
+        """Return whether a page of events comes from this cluster."""
+        page = expect(result.value, KvEvents)
+        return cluster_of(result.index) == self._group and not page.is_of_another(self._cluster_id)
+
+    @contextlib.contextmanager
+    def barrier_at(self, revision: Index) -> Iterator[None]:
+        self.barrier = revision
+        self._lifted.clear()
+        try:
+            yield
+        finally:
+            self.barrier = None
+            self._lifted.set()
+
+    async def wait_for_no_barrier(self) -> None:
+        while self.barrier is not None:
+            await self._lifted.wait()
+
+
 class _Watch:
     def __init__(
-        self, stream: "_Stream", number: int, request: Message, query: ListKvEvents, compacted: Index = 0
+        self,
+        stream: "_Stream",
+        number: int,
+        request: Message,
+        query: ListKvEvents,
+        timeline: _Timeline,
+        compacted: Index,
     ) -> None:
         """Watch from the query's position on. The watch ends with an error if it meets an event
         from before `compacted`, the last compaction when it began."""
         self.number = number
+        self.query = query
+        self.timeline = timeline
         self.position = query.revision
-        """The revision up to which all events were sent."""
+        """The revision up to which all events are queued for the client."""
         self._stream = stream
         self._request = request
-        self._query = query
         self._compacted = compacted
         self._filters = frozenset(request.filters)
         self._progress_s = stream.caller.cluster.progress_s if request.progress_notify else math.inf
         self._progress_at = time.monotonic() + self._progress_s
+        self._advanced = asyncio.Event()
+        self.task = stream.start(self._run)
+        self.task.add_done_callback(lambda _: self._advanced.set())
 
-    async def run(self) -> None:
+    async def _run(self) -> None:
         waiting: list[Event] = []
         try:
             wait_ms = min(WAIT_MS, int(self._progress_s * 1000)) if self._progress_s < math.inf else WAIT_MS
-            async for page in follow(self._stream.caller, self._query, wait_ms):
+            async for page in follow(self._stream.caller, self.query, wait_ms):
                 if page.events and page.events[0].revision < self._compacted:
                     raise CompactedError("the watch begins before the compaction", str(self._compacted))
+                if page.found.revision < self.query.revision:
+                    continue  # a progress notification must not name a revision in the future
                 waiting += self._wanted(page.events)
-                # With a `place`, the last revision may have more events, and the events of one revision are sent together.
-                reached = max(self.position, page.found.revision - bool(page.found.place))
-                complete = len(waiting)
-                while complete and waiting[complete - 1].revision > reached:
-                    complete -= 1
-                await self._send(waiting[:complete], reached)
-                del waiting[:complete]
-                self.position = reached
-                self._stream.moved()
+                await self._send(waiting, max(self.position, _complete_revision(page.found)))
         except CompactedError as error:
-            self._stream.forget(self)
-            await self._stream.send(self.number, canceled=True, compact_revision=int(error.hint or 0))
+            await self._stream.close(self, compact_revision=int(error.hint or 0))
         except RequestError as error:
-            self._stream.forget(self)
-            await self._stream.refuse(self._request, error, watch=self.number)
-
-    async def reach(self, revision: Index) -> None:
-        """Wait until all events up to this revision were sent."""
-        while self.position < revision and self._stream.has(self):
-            query = replace(self._query, revision=self.position)
-            found = await self._stream.caller.read(query, KvEvents)
-            if not found.events and not found.more:
-                self.position = max(self.position, found.revision)
-                return  # the revisions of a group (`messages/groups.py`) may be lower than this one
-            if self.position < revision:
-                await self._stream.next_move()
+            await self._stream.close(self, cancel_reason=await self._stream.refusal(self._request, error))
 
     def _wanted(self, events: Sequence[Event]) -> Sequence[Event]:
         """Return the events that pass the filters, which are the numbers of types to leave out."""
         return [one for one in events if one.type not in self._filters] if self._filters else events
 
-    async def _send(self, events: Sequence[Event], revision: Index) -> None:
-        if events:
-            for part, goes_on in _parts(events) if self._request.fragment else ((events, False),):
-                await self._stream.send(self.number, revision, events=part, fragment=goes_on)
-        elif time.monotonic() >= self._progress_at:
-            await self._stream.send(self.number, revision)
-        else:
-            return
-        self._progress_at = time.monotonic() + self._progress_s
+    async def _send(self, waiting: list[Event], revision: Index) -> None:
+        """Send the events up to `revision` and remove them from `waiting`. If there are none, send a
+        progress notification when it is due."""
+        while (waiting and waiting[0].revision <= revision) or time.monotonic() >= self._progress_at:
+            header = await self._stream.header()
+            barrier = self.timeline.barrier
+            header.revision = revision if barrier is None else min(revision, barrier)
+            count = bisect_right(waiting, header.revision, key=attrgetter("revision"))
+            self._advance(header.revision)
+            if not count and header.revision < revision:
+                await self.timeline.wait_for_no_barrier()
+                continue
+            events, waiting[:count] = waiting[:count], ()
+            self.timeline.sent = max(self.timeline.sent, header.revision)
+            await self._stream.enqueue(
+                _WithEvents(wire.WatchResponse(header=header, watch_id=self.number, fragment=goes_on), part)
+                for part, goes_on in (_parts(events) if self._request.fragment else ((events, False),))
+            )
+            self._progress_at = time.monotonic() + self._progress_s
+            if header.revision == revision:
+                break
+        self._advance(revision)
+
+    def _advance(self, revision: Index) -> None:
+        self.position = max(self.position, revision)
+        self._advanced.set()
+
+    async def reach(self, revision: Index, consistency: Consistency) -> bool:
+        """Wait until all events up to `revision` are queued, or the watch is closed. Return False if
+        that is not possible now.
+
+        An idle watch sleeps in a blocking read, so a second read has to show that it misses nothing.
+        """
+        query = replace(self.query, revision=self.position, previous=False)
+        while self.position < revision and self._stream.has(self):
+            if (result := await self._stream.try_read(query, consistency)) is None:
+                return False
+            page = expect(result.value, KvEvents)
+            if not self.timeline.includes(result) or not (page.more or page.revision >= revision):
+                return False
+            if not page.events:
+                self._advance(_complete_revision(page))
+                query = replace(query, revision=page.revision, place=page.place)
+                continue
+            self._advance(page.events[0].revision - 1)
+            if not await self._wait_for_position(min(revision, page.events[-1].revision)):
+                return False
+            query = replace(query, revision=self.position, place=0)
+        return True
+
+    async def _wait_for_position(self, revision: Index) -> bool:
+        """Return True once the watch is at `revision` or closed, and False if it stops advancing."""
+        while self.position < revision and self._stream.has(self):
+            self._advanced.clear()
+            try:
+                async with asyncio.timeout(REQUEST_S):
+                    await self._advanced.wait()
+            except TimeoutError:
+                return False
+        return True
+
+
+def _complete_revision(page: KvEvents) -> Index:
+    """Return the last revision that has no events after this page."""
+    return page.revision - bool(page.place)
 
 
 def _parts(events: Sequence[Event]) -> Iterator[tuple[Sequence[Event], bool]]:
@@ -186,59 +278,110 @@ class _WithEvents:
 class _Stream:
     def __init__(self, caller: Caller) -> None:
         self.caller = caller
-        self.responses: asyncio.Queue[Message | Exception] = asyncio.Queue(MOST_UNSENT)
-        """Responses that wait for the client. An exception ends the stream."""
+        self._queue: asyncio.Queue[tuple[Iterable[Message], asyncio.Future[None]] | Exception] = asyncio.Queue()
+        """Each task of the stream has at most one entry here. An exception ends the stream."""
         self._watches: dict[int, _Watch] = {}
-        self._tasks: dict[int, asyncio.Task[None]] = {}
+        self._timelines: list[_Timeline] = []
+        self._tasks: set[asyncio.Task[None]] = set()
         self._next = 0
-        self._moved = asyncio.Event()
+        self._progress_requests = 0
+        """Number of progress requests that are not answered yet."""
 
-    async def read(self, requests: AsyncIterator[Message]) -> None:
+    async def responses(self, requests: AsyncIterator[Message]) -> AsyncGenerator[Message]:
+        self.start(lambda: self._read(requests))
         try:
-            async for request in requests:
-                self.caller.allow_more()
-                match request.WhichOneof("request_union"):
-                    case "create_request":
-                        await self._create(request.create_request)
-                    case "cancel_request":
-                        await self._cancel(request.cancel_request.watch_id)
-                    case "progress_request":
-                        await self._tell_progress()
-        except Exception as error:
-            await self.responses.put(error)
+            while not isinstance(entry := await self._queue.get(), Exception):
+                responses, taken = entry
+                if not taken.cancelled():
+                    taken.set_result(None)
+                for response in responses:
+                    yield response
+            raise entry
+        finally:
+            for task in self._tasks:
+                task.cancel()
 
-    async def send(
-        self, watch: int, revision: Index | None = None, events: Sequence[Event] = (), **fields: object
-    ) -> None:
-        response = wire.WatchResponse(header=await self.caller.header(revision), watch_id=watch, **fields)
-        await self.responses.put(_WithEvents(response, events) if events else response)
+    def start(self, work: Callable[[], Awaitable[None]]) -> asyncio.Task[None]:
+        """Run `work` until the stream ends. An exception in it ends the stream."""
 
-    async def refuse(
-        self, request: Message, error: Exception, watch: int = _NO_WATCH, *, created: bool = False
-    ) -> None:
+        async def run() -> None:
+            try:
+                await work()
+            except Exception as error:
+                self._queue.put_nowait(error)
+
+        task = asyncio.get_running_loop().create_task(run())
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    def enqueue(self, responses: Iterable[Message]) -> Awaitable[None]:
+        """Queue responses at once. The caller must await the result, which provides backpressure.
+
+        No other response gets between them: etcd's Go client drops the responses of other watches
+        while it collects fragments.
+        """
+        taken = asyncio.get_running_loop().create_future()
+        self._queue.put_nowait((responses, taken))
+        return taken
+
+    async def header(self, revision: Index | None = None) -> Message:
+        return await self._retry(lambda: self.caller.header(revision))
+
+    async def refusal(self, request: Message, error: Exception) -> str:
+        """Write a refused watch to the audit log, and return its `cancel_reason`."""
         await self.caller.note(request, error)
-        reason = _reason(self.caller.status(error))
-        await self.send(watch, created=created, canceled=True, cancel_reason=reason)
-
-    def forget(self, watch: _Watch) -> None:
-        """Remove a watch that ends by itself."""
-        self._watches.pop(watch.number, None)
-        self._tasks.pop(watch.number, None)
+        return _reason(self.caller.status(error))
 
     def has(self, watch: _Watch) -> bool:
         return self._watches.get(watch.number) is watch
 
-    def moved(self) -> None:
-        """Wake those who wait for a watch: one has sent events, or learned that there are none."""
-        self._moved.set()
-        self._moved = asyncio.Event()
+    async def close(self, watch: _Watch, **fields: object) -> None:
+        """Remove a watch and send its last response. No progress response gets between the two."""
+        header = await self.header()
+        if self.has(watch):
+            del self._watches[watch.number]
+            await self._send(header, watch.number, canceled=True, **fields)
 
-    async def next_move(self) -> None:
-        await self._moved.wait()
+    async def try_read(self, query: ListKvEvents, consistency: Consistency) -> ReadResult | None:
+        """Return the result of a read for a progress request, or None after an error. An error that
+        lasts closes the affected watch when that watch reads."""
+        self.caller.allow_more()
+        try:
+            return await self.caller.find(query, consistency)
+        except CoorddError:
+            return None
 
-    def end(self) -> None:
-        for task in self._tasks.values():
-            task.cancel()
+    def _send(self, header: Message, watch: int, **fields: object) -> Awaitable[None]:
+        return self.enqueue([wire.WatchResponse(header=header, watch_id=watch, **fields)])
+
+    async def _retry(self, request: Callable[[], Awaitable[T]]) -> T:
+        """Repeat a request while the cluster is busy or has no leader. Raises: other CoorddErrors.
+
+        etcd serves watches without a leader, so its clients treat any error as final.
+        """
+        while True:
+            self.caller.allow_more()
+            try:
+                return await request()
+            except OverShareError:
+                raise
+            except (BusyError, NoLeaderError, NotLeaderError, TimedOutError):
+                await asyncio.sleep(PAUSE_S)
+
+    # --- requests -----------------------------------------------------------------------------------------------------
+
+    async def _read(self, requests: AsyncIterator[Message]) -> None:
+        async for request in requests:
+            match request.WhichOneof("request_union"):
+                case "create_request":
+                    await self._create(request.create_request)
+                case "cancel_request":
+                    if (watch := self._watches.get(request.cancel_request.watch_id)) is not None:
+                        watch.task.cancel()
+                        await self.close(watch)
+                case "progress_request":
+                    await self._request_progress()
 
     async def _create(self, request: Message) -> None:
         try:
@@ -246,43 +389,36 @@ class _Stream:
             if request.range_end and request.range_end != ALL and request.range_end <= request.key:
                 raise EtcdError(0, "mvcc: watcher range is empty")
             key, end = range_of(request.key or ALL, request.range_end)
-            found = await self._position(ListKvEvents(key, end, BEHIND_ALL))
-            now = expect(found.value, KvEvents)
+            result = await self._retry(lambda: self.caller.find(ListKvEvents(key, end, BEHIND_ALL)))
+            now = expect(result.value, KvEvents)
         except (CoorddError, EtcdError) as error:
-            await self.refuse(request, error, created=True)
+            reason = await self.refusal(request, error)
+            await self._send(await self.header(), _NO_WATCH, created=True, canceled=True, cancel_reason=reason)
             return
         await self.caller.note(request)
         self.caller.cluster.saw(now.revision)
-        await self.send(number, now.revision, created=True)
-        if (now.restored or cluster_of(found.index)) and request.start_revision > now.revision + 1:
+        header = await self.header(now.revision)
+        created = wire.WatchResponse(header=header, watch_id=number, created=True)
+        if (now.restored or cluster_of(result.index)) and request.start_revision > now.revision + 1:
             # The cluster was restored from an archive, or the keys have moved to a group. The client knows this revision from
             # before. Any key may differ.
-            await self.send(number, now.revision, canceled=True, compact_revision=now.revision)
+            compacted = wire.WatchResponse(header=header, watch_id=number, canceled=True, compact_revision=now.revision)
+            await self.enqueue([created, compacted])
             return
+        timeline = next((known for known in self._timelines if known.includes(result)), None)
+        if timeline is None:
+            self._timelines.append(timeline := _Timeline(cluster_of(result.index), now.cluster))
+        await timeline.wait_for_no_barrier()
+        timeline.sent = max(timeline.sent, now.revision)
         behind = request.start_revision - 1 if request.start_revision > 0 else now.revision
         query = ListKvEvents(key, end, behind, previous=request.prev_kv)
-        watch = self._watches[number] = _Watch(self, number, request, query, now.compacted)
-        self._tasks[number] = asyncio.get_running_loop().create_task(watch.run())
-
-    async def _position(self, query: ListKvEvents) -> ReadResult:
-        """Return the position from which a new watch starts. Raises: CoorddError.
-
-        While the cluster is busy or has no leader, this tries again for as long as the client
-        waits: etcd begins watches without a leader too, so clients take a refusal for the end of
-        the watch.
-        """
-        while True:
-            self.caller.allow_more()
-            try:
-                return await self.caller.find(query)
-            except OverShareError:
-                raise
-            except (BusyError, NoLeaderError, NotLeaderError, TimedOutError):
-                await asyncio.sleep(PAUSE_S)
+        self._watches[number] = _Watch(self, number, request, query, timeline, now.compacted)
+        await self.enqueue([created])
 
     def _number(self, wanted: int) -> int:
         """Return the number for a new watch: the wanted one, or the next for 0. Raises: EtcdError."""
         if len(self._watches) >= MOST_WATCHES:
+            record_refusal("watches_per_stream", f"more than {MOST_WATCHES} watches on one stream")
             raise EtcdError(0, f"coordd: more than {MOST_WATCHES} watches on one stream")
         if wanted in self._watches and wanted:
             raise EtcdError(0, "mvcc: duplicate watch ID provided on the WatchStream")
@@ -293,20 +429,83 @@ class _Stream:
         self._next += 1
         return self._next - 1
 
-    async def _cancel(self, number: int) -> None:
-        if self._watches.pop(number, None) is not None:
-            task = self._tasks.pop(number)
-            task.cancel()
-            with contextlib.suppress(asyncio.CancelledError):
-                await task
-            await self.send(number, canceled=True)
+    # --- progress requests --------------------------------------------------------------------------------------------
 
-    async def _tell_progress(self) -> None:
-        """Send the present revision, once all watches have sent their events up to it."""
-        now = (await self.caller.read(GetHistory(), HistoryInfo)).revision
-        for watch in list(self._watches.values()):
-            await watch.reach(now)
-        await self.send(_NO_WATCH, now)
+    async def _request_progress(self) -> None:
+        if self._watches:
+            self._progress_requests += 1
+            if self._progress_requests == 1:
+                self.start(self._answer_progress_requests)
+            return
+        self.caller.allow_more()
+        with contextlib.suppress(CoorddError, TimeoutError):
+            async with asyncio.timeout(LEADER_TIMEOUT_S):
+                self.caller.cluster.saw((await self.caller.read(GetHistory(), HistoryInfo)).revision)
+        await self._send(await self.header(), _NO_WATCH)
+
+    async def _answer_progress_requests(self) -> None:
+        """Answer all pending requests with one round of reads, and repeat until none is left."""
+        while count := self._progress_requests:
+            for timeline in {watch.timeline for watch in self._watches.values()}:
+                while not await self._report_progress(timeline, count):  # noqa: ASYNC110  a retry
+                    await asyncio.sleep(PAUSE_S)
+            self._progress_requests -= count
+
+    async def _report_progress(self, timeline: _Timeline, count: int) -> bool:
+        """Send `count` progress responses for the watches of one cluster. Return False if that is not
+        possible now."""
+        if not (watches := self._watches_on(timeline)):
+            return True
+        if (current := await self._current_revision(watches[0])) is None:
+            return False
+        revision, consistency = current
+        header = await self.header()
+        # Catching up may take long, so it comes before the barrier, which delays the other watches.
+        if not await self._catch_up(timeline, revision, consistency):
+            return False
+        header.revision = revision = max(revision, timeline.sent)
+        with timeline.barrier_at(revision):
+            if not await self._catch_up(timeline, revision, consistency):
+                return False
+            timeline.sent = revision
+            started = [watch.number for watch in self._watches_on(timeline) if watch.query.revision <= revision]
+            if len(started) == len(self._watches):
+                taken = self.enqueue(repeat(wire.WatchResponse(header=header, watch_id=_NO_WATCH), count))
+            else:  # the revision is wrong for watches of other clusters, and for those that start later
+                taken = self.enqueue(wire.WatchResponse(header=header, watch_id=number) for number in started)
+        await taken
+        return True
+
+    async def _current_revision(self, watch: _Watch) -> tuple[Index, Consistency] | None:
+        """Return the revision of a watch's cluster, and the consistency with which it can be read.
+        Return None if no server answers."""
+        query = replace(watch.query, revision=BEHIND_ALL, previous=False)
+        result = None
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(LEADER_TIMEOUT_S):
+                result = await self.try_read(query, "default")
+        consistency: Consistency = "default" if result else "stale"
+        result = result or await self.try_read(query, "stale")
+        if result is None or not watch.timeline.includes(result):
+            return None
+        revision = expect(result.value, KvEvents).revision
+        if consistency == "stale" and revision < self.caller.cluster.revision:
+            return None  # this agent has already returned a later revision
+        self.caller.cluster.saw(revision)
+        return revision, consistency
+
+    async def _catch_up(self, timeline: _Timeline, revision: Index, consistency: Consistency) -> bool:
+        """Wait until all watches of one cluster are at `revision`, including those created meanwhile.
+        Return False if that is not possible now."""
+        while behind := [watch for watch in self._watches_on(timeline) if watch.position < revision]:
+            for first in range(0, len(behind), _PARALLEL_READS):
+                batch = behind[first : first + _PARALLEL_READS]
+                if not all(await asyncio.gather(*(watch.reach(revision, consistency) for watch in batch))):
+                    return False
+        return True
+
+    def _watches_on(self, timeline: _Timeline) -> list[_Watch]:
+        return [watch for watch in self._watches.values() if watch.timeline is timeline]
 
 
 def _reason(error: EtcdError) -> str:
@@ -314,16 +513,8 @@ def _reason(error: EtcdError) -> str:
     return f"rpc error: code = {_NAMES.get(error.code, error.code)} desc = {error.text}" if error.code else error.text
 
 
-async def _watch(caller: Caller, requests: AsyncIterator[Message]) -> AsyncIterator[Message]:
-    stream = _Stream(caller)
-    reading = asyncio.get_running_loop().create_task(stream.read(requests))
-    try:
-        while not isinstance(response := await stream.responses.get(), Exception):
-            yield response
-        raise response
-    finally:
-        reading.cancel()
-        stream.end()
+def _watch(caller: Caller, requests: AsyncIterator[Message]) -> AsyncIterator[Message]:
+    return _Stream(caller).responses(requests)
 
 
 METHODS = (

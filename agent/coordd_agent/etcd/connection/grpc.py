@@ -15,10 +15,11 @@ from coordd_agent.etcd.caller import Backend, Caller
 from coordd_agent.etcd.connection.stream import WHOLE_S, Receiver, Stream, head, header
 from coordd_agent.etcd.connection.web import Exchange
 from coordd_agent.etcd.connection.wire import Message, message_class
-from coordd_agent.etcd.errors import EXHAUSTED, INTERNAL, NO_LEADER, UNIMPLEMENTED, EtcdError, status_of
+from coordd_agent.etcd.errors import EXHAUSTED, INTERNAL, NO_LEADER, UNAVAILABLE, UNIMPLEMENTED, EtcdError, status_of
 from coordd_agent.etcd.method import Method
 from coordd_agent.http.connection.protocol import Answers
 from coordd_agent.http.connection.rates import other_host
+from coordd_agent.limits import record_refusal
 
 MAX_MESSAGE_BYTES = 2 * 1024 * 1024
 """Largest message, as in etcd: a request of 1.5 MiB and some room for what is around it."""
@@ -186,7 +187,11 @@ class GrpcCall:
             self._held.take(STREAM_BYTES)
             async with aclosing(method.run(caller, self._requests(method.request))) as responses:
                 async for response in responses:
-                    self._send(response.SerializeToString())
+                    try:
+                        self._send(response.SerializeToString())
+                    except BusyError as error:  # clients resume a stream after UNAVAILABLE only
+                        self._end(EtcdError(UNAVAILABLE, status_of(error).text))
+                        return
                     await self._stream.sent()
         except Exception as error:
             self._end(await method.failure(caller, error))
@@ -225,6 +230,8 @@ async def admit(caller: Caller, method: Method) -> None:
 
 
 def too_large(size: int) -> EtcdError:
+    """Count a request above the size limit, and return its error."""
+    record_refusal("request_bytes", f"request exceeds {MAX_MESSAGE_BYTES} bytes")
     return EtcdError(EXHAUSTED, f"grpc: received message larger than max ({size} vs. {MAX_MESSAGE_BYTES})")
 
 
