@@ -12,6 +12,7 @@ lasting effect. So a client can repeat a method that was interrupted. If somebod
 user or role in the meantime, the method reads it again and starts over (`AclSetToken.cas`).
 """
 
+import copy
 import json
 import secrets
 import uuid
@@ -85,8 +86,14 @@ async def _salt(caller: Caller, access: TokenRules) -> str:
 
 
 async def _access(caller: Caller) -> TokenRules:
-    """Return whether access control is on, and the default policy."""
-    found = await caller.read(ResolveToken(), TokenRules)
+    """Return whether access control is on, and the default policy.
+
+    The query is anonymous, because the caller's token may be invalid: clients from 3.6 on attach their
+    old token to `Authenticate`, and users can change their own password.
+    """
+    anonymous = copy.copy(caller)
+    anonymous.token = ""
+    found = await anonymous.read(ResolveToken(), TokenRules)
     caller.cluster.authorizers.enabled = found.enabled
     return found
 

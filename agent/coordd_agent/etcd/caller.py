@@ -47,7 +47,7 @@ from coordd_agent.access.authorizers import Authorizers
 from coordd_agent.cluster.client import understood
 from coordd_agent.etcd import audited
 from coordd_agent.etcd.connection import wire
-from coordd_agent.etcd.errors import BAD_TOKEN, NO_USER, TOO_OFTEN, EtcdError, status_of
+from coordd_agent.etcd.errors import NO_USER, TOO_OFTEN, EtcdError, status_of
 from coordd_agent.etcd.health import Health
 from coordd_agent.etcd.pages import Page, Pages
 from coordd_agent.http.audit import Audit
@@ -180,7 +180,6 @@ class Caller:
         self.host = other_host(address)
         """The client's address, or "" if the client runs on this host."""
         self._method = method
-        self._shows_token = bool(token)
         self.token = token or cluster.default_token()
         self._deadline = time.monotonic() + budget_s
         self.held = cluster.hold(self.token, self.host)
@@ -188,8 +187,7 @@ class Caller:
         self._is_admitted = False
 
     async def demand_admission(self) -> None:
-        """Count the request against the rate limit, once. Raises: EtcdError if there are too many,
-        or for a token without access control."""
+        """Count the request against the rate limit, once. Raises: EtcdError if there are too many."""
         if self._is_admitted:
             return
         if not self.cluster.prepared.is_set():
@@ -199,8 +197,6 @@ class Caller:
         rates, authorizers = self.cluster.rates, self.cluster.authorizers
         if not rates.allow(self.token, self.host) and not await authorizers.proves_management(self.token):
             raise TOO_OFTEN()
-        if self._shows_token and self.cluster.authorizers.enabled is False:
-            raise BAD_TOKEN()
         self._is_admitted = True
 
     def status(self, error: Exception) -> EtcdError:
