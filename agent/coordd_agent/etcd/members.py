@@ -4,6 +4,7 @@ import asyncio
 import hashlib
 import tempfile
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from typing import IO, Any
 
 from coordd.backups.archive_file import ArchiveWriter, fill_up
@@ -14,15 +15,19 @@ from coordd.messages.archive import ArchiveInfo
 from coordd.messages.client import Info, InfoRequest, Ok, ServerInfo, TransferRequest
 from coordd.messages.keyspace import GetHistory, HistoryInfo
 from coordd.types import server_name
-from coordd_agent.etcd.caller import Caller, number_of
+from coordd_agent.etcd.caller import Backend, Caller, number_of
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.connection.wire import Message
-from coordd_agent.etcd.errors import PRECONDITION, UNIMPLEMENTED, EtcdError
+from coordd_agent.etcd.errors import NO_LEADER, PRECONDITION, UNIMPLEMENTED, EtcdError
+from coordd_agent.etcd.health import ANSWER_S
 from coordd_agent.etcd.method import Method
 from coordd_agent.etcd.protocol import value_of
 
-VERSION = "3.5.21"
-"""The version of etcd's API that clients are told. Some choose by it which methods they use."""
+VERSION = "3.5.24"
+"""The etcd version that is reported to clients. kubeadm 1.34 refuses lower ones, and Kubernetes' API
+server sends progress requests from 3.5.13 on."""
+CLUSTER_VERSION = "3.5.0"
+"""etcd reports the version of a cluster without its patch number."""
 
 
 async def _members(caller: Caller, request: Message) -> Message:
@@ -56,19 +61,32 @@ async def _info(caller: Caller) -> Info:
 async def _status(caller: Caller, request: Message) -> Message:
     """Return the cluster's status. As in etcd, this needs no permission: `etcdctl endpoint status`
     has none, nor have programs that look for the endpoint of the leader."""
-    await caller.cluster.look(now=True)
+    has_leader = await _refresh_status(caller.cluster)
     state = caller.cluster.state
+    errors = [] if has_leader else [NO_LEADER.text]
     return wire.StatusResponse(
-        header=await caller.header(),
+        header=await caller.header() if caller.cluster.id else wire.ResponseHeader(),
         version=VERSION,
         dbSize=state.bytes,
         dbSizeInUse=state.bytes,
-        leader=caller.cluster.leader,
+        leader=caller.cluster.leader if has_leader else 0,
         raftIndex=state.applied,
         raftTerm=state.term,
         raftAppliedIndex=state.applied,
-        errors=["NOSPACE"] if state.disk_full else [],
+        errors=[*errors, "NOSPACE"] if state.disk_full else errors,
     )
+
+
+async def _refresh_status(cluster: Backend) -> bool:
+    """Read the leader's state, and return whether there is a leader. Without one, this returns
+    before the 5 s that etcdctl waits."""
+    if not await cluster.health.answers():
+        return False
+    with suppress(TimeoutError):
+        async with asyncio.timeout(ANSWER_S if cluster.id else None):
+            await cluster.look(now=True)
+            return True
+    return await cluster.health.answers()
 
 
 async def _alarm(caller: Caller, request: Message) -> Message:

@@ -2,13 +2,26 @@
 certificate that all other clients must have: kubelet has none."""
 
 from dataclasses import dataclass
+from urllib.parse import parse_qs
 
 from coordd_agent.etcd.caller import Backend
 from coordd_agent.http.connection.incoming import Incoming
 from coordd_agent.http.connection.protocol import Answers
 from coordd_agent.http.connection.reply import TEXT, Promised, Reply, plain
 
-PATHS = ("/health", "/livez", "/readyz")
+_SERIALIZABLE, _LINEARIZABLE = "serializable_read", "linearizable_read"
+_CHECKS: dict[str, tuple[str, ...]] = {
+    "/health": (_SERIALIZABLE, _LINEARIZABLE),
+    "/readyz": (_SERIALIZABLE, _LINEARIZABLE),
+    "/readyz/serializable_read": (_SERIALIZABLE,),
+    "/readyz/linearizable_read": (_LINEARIZABLE,),
+    # An agent has no data of its own and is no learner, and a restart would not bring servers back.
+    "/readyz/data_corruption": (),
+    "/readyz/non_learner": (),
+    "/livez": (),
+    "/livez/serializable_read": (),
+}
+"""The checks that each path runs."""
 _NO_CERTIFICATE = (
     "show a certificate of http.tls.client_ca_file: without one only /health, /livez and /readyz are answered"
 )
@@ -24,25 +37,33 @@ class Probes:
 
     def answer(self, incoming: Incoming) -> Promised:
         path = incoming.path.decode("latin-1")
-        if path in PATHS and incoming.method in ("GET", "HEAD") and incoming.crowded is None:
-            return self._answer(path, incoming.query)
+        if path in _CHECKS and incoming.method in ("GET", "HEAD") and incoming.crowded is None:
+            return self._answer(path, parse_qs(incoming.query.decode("latin-1"), keep_blank_values=True))
         if self.others is not None:
             return self.others.answer(incoming)
         incoming.keep_alive = False
         return plain(403, _NO_CERTIFICATE)
 
-    async def _answer(self, path: str, query: bytes) -> Reply:
-        if path == "/livez" or b"serializable=true" in query:
-            well = path == "/livez" or self.cluster.connected()
-        else:
-            well = await self.cluster.health.answers()
+    async def _answer(self, path: str, query: dict[str, list[str]]) -> Reply:
+        checks = [check for check in _CHECKS[path] if check not in query.get("exclude", ())]
+        if "true" in query.get("serializable", ()):
+            checks = [check for check in checks if check != _LINEARIZABLE]
+        failures = [f"[-]{check} failed: {reason}\n" for check in checks if (reason := await self._failure(check))]
         if path == "/health":
-            text = '{"health":"%s"}' % ("true" if well else "false")
-        elif well:
-            text = "[+]serving ok\nok\n" if b"verbose" in query else "ok\n"
+            text = '{"health":"%s"}' % ("false" if failures else "true")
+        elif failures:
+            text = "".join(failures)
         else:
-            text = "[-]linearizable_read failed: the agent reaches no leader\n"
-        return Reply(200 if well else 503, text.encode(), {"Content-Type": TEXT, "X-Content-Type-Options": "nosniff"})
+            name = path[1:].partition("/")[2] or "serving"
+            text = f"[+]{name} ok\nok\n" if "verbose" in query else "ok\n"
+        headers = {"Content-Type": TEXT, "X-Content-Type-Options": "nosniff"}
+        return Reply(503 if failures else 200, text.encode(), headers)
+
+    async def _failure(self, check: str) -> str:
+        """Return why a check fails, or "" if it passes."""
+        if check == _SERIALIZABLE:
+            return "" if self.cluster.connected() else "the agent reaches no server"
+        return "" if await self.cluster.health.answers() else "the agent reaches no leader"
 
     def body_limit(self, incoming: Incoming) -> int:
         return self.others.body_limit(incoming) if self.others is not None else 0

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Iterator, Mapping
 from contextlib import aclosing
+from http import HTTPStatus
 
 import msgspec
 
@@ -11,7 +12,7 @@ from coordd_agent.etcd.connection.grpc import MAX_MESSAGE_BYTES, admit, too_larg
 from coordd_agent.etcd.connection.json_form import JsonFormError, read_all, read_one, to_json, to_json_in_turns
 from coordd_agent.etcd.connection.wire import Message
 from coordd_agent.etcd.errors import INVALID, UNKNOWN, EtcdError, http_status
-from coordd_agent.etcd.members import VERSION
+from coordd_agent.etcd.members import CLUSTER_VERSION, VERSION
 from coordd_agent.etcd.method import Method
 from coordd_agent.http.connection.browsers import Browsers
 from coordd_agent.http.connection.incoming import Incoming
@@ -40,7 +41,7 @@ class JsonGateway:
             return incoming.crowded
         path = incoming.path.decode("latin-1")
         if path == "/version":
-            versions = {"etcdserver": VERSION, "etcdcluster": VERSION}
+            versions = {"etcdserver": VERSION, "etcdcluster": CLUSTER_VERSION}
             return _shown(versions) if incoming.method == "GET" else _text(405, "Method Not Allowed\n")
         method = next((self._methods.get(path[len(one) :]) for one in _PREFIXES if path.startswith(one)), None)
         if method is None:
@@ -104,7 +105,7 @@ async def _lines(
                 async for response in responses:
                     yield _line({"result": to_json(response)})
         except Exception as error:
-            yield _line({"error": _told(await method.failure(caller, error))})
+            yield _line({"error": _stream_error(await method.failure(caller, error))})
 
 
 def _line(document: object) -> bytes:
@@ -113,6 +114,12 @@ def _line(document: object) -> bytes:
 
 def _told(error: EtcdError) -> dict[str, object]:
     return {"error": error.text, "message": error.text, "code": error.code}
+
+
+def _stream_error(error: EtcdError) -> dict[str, object]:
+    """Return an error with the fields of both etcd 3.5 and later versions."""
+    status = HTTPStatus(http_status(error))
+    return {**_told(error), "grpc_code": error.code, "http_code": status.value, "http_status": status.phrase}
 
 
 def _failed(error: EtcdError) -> Reply:
