@@ -87,7 +87,7 @@ async def rows(
         told = []
         for token in tokens.values():
             etcd = readers if method.name in READING else await served(commands)
-            told.append(await _told(etcd, name, token))
+            told.append(await _told(etcd, method.name, token))
         if told[0] != "not there":
             assert told[0] != "no", f"{method.name} can't be tried"
             looks = method.name in READING
@@ -97,14 +97,16 @@ async def rows(
 
 async def _told(etcd: Etcd, name: str, token: str) -> Message | str:
     try:
-        response = await etcd.call(name, token, **REQUESTS.get(name, {}))
+        fields = {} if name.startswith("grpc.health.") else REQUESTS.get(name.partition("/")[2], {})
+        response = await etcd.call(name, token, **fields)
     except EtcdError as error:
         if error.code == UNIMPLEMENTED:
             return "not there"
         if error.code in (DENIED, UNAUTHENTICATED, NOT_FOUND) or _is_denial(error.text):
             return "no"
         raise
-    response.ClearField("header")
+    if hasattr(response, "header"):
+        response.ClearField("header")
     return "no" if _is_denial(getattr(response, "cancel_reason", "")) else response
 
 

@@ -4,7 +4,7 @@
 |---|---|
 | `protocol.py` | the messages as tables; `wire.py` makes protobuf's classes of them, `json_form.py` reads and writes them as JSON |
 | `method.py` | how a method is written: a function and a row, for both ways in |
-| `kv.py`, `watch.py`, `lease.py`, `lock.py`, `members.py`, `auth.py` | the methods |
+| `kv.py`, `watch.py`, `lease.py`, `lock.py`, `members.py`, `auth.py`, `grpc_health.py` | the methods |
 | `passwords.py` | users' secrets from their passwords, and roles as names of policies |
 | `pages.py` | changes as they stand in responses, shared by the watches at one position |
 | `keys.py` | keys, ranges and leases as the cluster has them |

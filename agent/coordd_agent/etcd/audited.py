@@ -27,6 +27,7 @@ READING = frozenset(
         "etcdserverpb.Cluster": "MemberList",
         "etcdserverpb.Maintenance": "Status Alarm Hash HashKV Snapshot",
         "etcdserverpb.Auth": "AuthStatus UserGet UserList RoleGet RoleList",
+        "grpc.health.v1.Health": "Check Watch",
     }.items()
     for name in names.split()
 )

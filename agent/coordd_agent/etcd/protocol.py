@@ -18,6 +18,7 @@ ENUMS: dict[str, str] = {
     "AlarmType": "NONE NOSPACE CORRUPT",
     "AlarmAction": "GET ACTIVATE DEACTIVATE",
     "PermissionType": "READ WRITE READWRITE",
+    "ServingStatus": "UNKNOWN SERVING NOT_SERVING SERVICE_UNKNOWN",
 }
 """The names of each enum's values, from 0 on."""
 
@@ -129,6 +130,9 @@ MESSAGES: dict[str, str] = {
     "AuthRoleListResponse": f"{_HEADER}, roles string* 2",
     "AuthRoleGrantPermissionRequest": "name string 1, perm Permission 2",
     "AuthRoleRevokePermissionRequest": "role string 1, key bytes 2, range_end bytes 3",
+    # gRPC's health service
+    "HealthCheckRequest": "service string 1",
+    "HealthCheckResponse": "status ServingStatus 1",
 }
 """The fields of each message. Messages with the same fields are one here: names are never sent."""
 

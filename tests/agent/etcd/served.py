@@ -30,7 +30,8 @@ from coordd_agent.etcd.connection.wire import Message, message_class
 from coordd_agent.requests.routing import Requests
 from tests.agent.http.served import StateCluster
 
-_METHODS = {method.name.partition("/")[2]: method for method in METHODS}
+_METHODS = {method.name.partition("/")[2]: method for method in METHODS} | {method.name: method for method in METHODS}
+"""By short and by full name. The short name `Watch` is etcd's method, not that of gRPC's health service."""
 
 
 class _State(StateCluster):

@@ -12,7 +12,7 @@ from coordd.messages.keyspace import SetHistory
 from coordd.settings.config import split_address
 from coordd_agent.access.authorizers import Authorizers
 from coordd_agent.access.tokens import Tokens
-from coordd_agent.etcd import auth, kv, lease, lock, members, watch
+from coordd_agent.etcd import auth, grpc_health, kv, lease, lock, members, watch
 from coordd_agent.etcd.caller import REQUEST_S, Backend
 from coordd_agent.etcd.connection.gateway import JsonGateway
 from coordd_agent.etcd.connection.grpc import Calls
@@ -28,6 +28,7 @@ from coordd_agent.settings import AgentSettings, HttpSettings
 
 METHODS: tuple[Method, ...] = (
     *auth.METHODS,
+    *grpc_health.METHODS,
     *kv.METHODS,
     *lease.METHODS,
     *lock.METHODS,
