@@ -23,7 +23,9 @@ class StateTime:
     """The replicated time during one term. `now` is monotonic, `wall` Unix time, in seconds."""
 
     def __init__(self, applied: int, since: float, wall: float) -> None:
-        self._last = applied or int(wall * 1e9)  # a new cluster begins with the wall clock of its first leader
+        # Terms share no time, or this term's clock offset would apply to the last write of the previous one.
+        # A new cluster begins with the wall clock of its first leader.
+        self._last = applied + 1 if applied else int(wall * 1e9)
         self._since = since
 
     def at(self, now: float, wall: float) -> int:

@@ -7,10 +7,15 @@ the replicated time, and queries convert it.
 
     replicated time 13:00, ahead 0          14:00 was 14:00
     replicated time 14:10, ahead 30 min     14:15 was 14:45
+
+Times before the first row are shown as stored: they are from a version without this table, or were
+imported as wall-clock times.
 """
 
 from bisect import bisect_right
 from collections.abc import Sequence
+from heapq import nsmallest
+from itertools import pairwise
 
 from coordd.state.rows import Rows
 from coordd.state.schema import ClockRow
@@ -23,8 +28,19 @@ _DATES = 9
 
 def note(rows: Rows, term: Term, ahead: int) -> None:
     rows.clock.put(ClockRow(rows.now, term, ahead))
-    if rows.clock.count > _MOST_ROWS:
+    if rows.clock.count <= _MOST_ROWS:
+        return
+    if rows.feature_level < 11:
         rows.clock.remove_first(lambda _: True, _DROPPED_AT_ONCE)
+        return
+    for row in _least_significant(rows.clock.select("ORDER BY since")):
+        rows.clock.delete(row.since)
+
+
+def _least_significant(clock: Sequence[ClockRow]) -> list[ClockRow]:
+    """Return the rows whose removal shifts dates the least. The first and the newest row always stay."""
+    steps = ((abs(row.ahead - previous.ahead), row) for previous, row in pairwise(clock[:-1]))
+    return [row for _, row in nsmallest(_DROPPED_AT_ONCE, steps)]
 
 
 class WallClock:
@@ -37,9 +53,8 @@ class WallClock:
 
     def __call__(self, time: int) -> int:
         """Return the nanoseconds of the Unix epoch at this replicated time. 0 stays 0."""
-        if not time or not self._since:
-            return time
-        return time + self._ahead[max(0, bisect_right(self._since, time) - 1)]
+        position = bisect_right(self._since, time) if time else 0
+        return time + self._ahead[position - 1] if position else time
 
 
 def date(rows: Rows) -> int:
