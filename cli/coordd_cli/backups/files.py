@@ -1,42 +1,64 @@
 """Save backups as files, and open them.
 
 A backup is written to a temporary file and read again. Only then does it get its name, so a save
-that fails leaves the earlier backups as they were. `save_in` saves to a folder and keeps only the
-newest backups there. Several clusters may share a folder (`backups/clusters.py`): each counts,
-removes and restores only its own backups.
+that fails leaves the earlier backups as they were. A partial backup, which lacks the keys of a Raft
+group that could not be reached, gets the suffix `.partial`, and never displaces a complete one.
+
+`save_in` saves to a directory and keeps only the newest backups there. Several clusters may share
+a directory (`backups/clusters.py`): each counts, removes and restores only its own backups.
 """
 
 import os
 import re
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from itertools import count
 from pathlib import Path
-from typing import IO
+from typing import IO, NamedTuple
 
-from coordd.backups.archive_file import Archive, GroupArchive, Meta, archive_of, read
+from coordd.backups.archive_file import Archive, GroupArchive, Meta, archive_of, read, read_meta
 from coordd.backups.log_file import log_of, read_entries
 from coordd.backups.point_in_time import Moment, newest_before, state_at, time_of
 from coordd.errors import CoorddError, InvalidError, NotFoundError
-from coordd.processes.file_access import exists, is_folder
+from coordd.processes.file_access import exists, is_folder, is_replaceable
 from coordd_cli.backups.clusters import Origin, cluster_of, group_in, of_one_cluster
-from coordd_cli.backups.groups import Backup, save
+from coordd_cli.backups.groups import Backup, missing_groups, save
 from coordd_cli.call import Call, UsageError
 from coordd_cli.connect import Link
 from coordd_cli.files import aside_of, take_place
 
-_KEPT = re.compile(r"state-\d{8}T\d{6}Z(-\d+)?\.snap")
+_KEPT = re.compile(r"state-\d{8}T\d{6}Z(-\d+)?\.(snap|partial)")
+_PARTIAL = ".partial"
 _ABANDONED_SECONDS = 24 * 3600.0
 """A temporary file that is older than this was left by a save that was killed."""
+
+
+class _Saved(NamedTuple):
+    file: Path
+    meta: Meta
+    errors: Mapping[str, CoorddError]
+    """Why groups are missing, by name."""
+
+    def require_complete(self) -> None:
+        if self.errors:
+            reasons = "; ".join(f"{group}: {error}" for group, error in self.errors.items())
+            raise CoorddError(f"{self.file} has all but the keys of some groups ({reasons})")
 
 
 def save_as(link: Link, file: Path, *, stale: bool = False) -> Meta:
     """Save the cluster's state as this file. Raises: CoorddError."""
     if is_folder(file):
         raise UsageError(f"{file} is a folder: give --keep N to save in it")
-    return _save(link, file, lambda _: file, stale=stale)[1]
+
+    def name(meta: Meta) -> Path:
+        """Return the file to write. A pipe or device holds no earlier backup, so it takes a partial one."""
+        return file.with_name(file.name + _PARTIAL) if missing_groups(meta) and is_replaceable(file) else file
+
+    saved = _save(link, file, name, stale=stale)
+    saved.require_complete()
+    return saved.meta
 
 
 def demand_folder(folder: Path) -> None:
@@ -53,15 +75,17 @@ def save_in(link: Link, folder: Path, keep: int = 0, *, stale: bool = False) -> 
 
     def name(meta: Meta) -> Path:
         """Return a name that is free. Another cluster may have taken the one of this second."""
-        now = int(time.time())
-        names = (f"state-{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime(at))}-{meta.index}.snap" for at in count(now))
-        return next(file for name in names if not exists(file := folder / name))
+        times = (time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(at)) for at in count(int(time.time())))
+        files = (folder / f"state-{at}-{meta.index}.snap" for at in times)
+        file = next(file for file in files if not exists(file) and not exists(file.with_suffix(_PARTIAL)))
+        return file.with_suffix(_PARTIAL) if missing_groups(meta) else file
 
     demand_folder(folder)
-    file, meta = _save(link, folder / "state", name, stale=stale)
+    saved = _save(link, folder / "state", name, stale=stale)
     if keep:
-        _remove_all_but(keep, folder, Origin(meta.cluster_id, meta.cluster))
-    return file, meta
+        _remove_all_but(keep, folder, Origin(saved.meta.cluster_id, saved.meta.cluster))
+    saved.require_complete()
+    return saved.file, saved.meta
 
 
 def kept_in(folder: Path) -> list[Path]:
@@ -135,12 +159,12 @@ def _group_at(stack: ExitStack, moment: Moment, backups: list[Path], group: Grou
             return _state_at(stack, Moment(index=max(last, meta.index)), log.with_suffix(".snap"), archive)
 
 
-def _save(link: Link, beside: Path, name: Callable[[Meta], Path], *, stale: bool) -> tuple[Path, Meta]:
+def _save(link: Link, beside: Path, name: Callable[[Meta], Path], *, stale: bool) -> _Saved:
     """Save the state to a temporary file, check it, and give it the name that `name` returns.
-    Raises: CoorddError, also if a group is missing in the file."""
+    Raises: CoorddError."""
     with _told(f"{beside} can't be written"), aside_of(beside) as aside:
         with aside.open("w+b") as out:
-            faults = save(link, out, aside.parent, stale=stale)
+            errors = save(link, out, aside.parent, stale=stale)
             out.flush()
             os.fsync(out.fileno())
         with opened(aside) as backup:
@@ -148,23 +172,31 @@ def _save(link: Link, beside: Path, name: Callable[[Meta], Path], *, stale: bool
         file = name(meta)
         take_place(aside, file)
         _sync(aside.parent)
-    if faults:
-        missing = "; ".join(f"{group}: {error}" for group, error in faults.items())
-        raise CoorddError(f"{file} has all but the keys of some groups ({missing})")
-    return file, meta
+    return _Saved(file, meta, errors)
 
 
 def _remove_all_but(keep: int, folder: Path, cluster: Origin) -> None:
     """Remove the oldest backups of a cluster with their logs, and temporary files that were left.
-    Backups that can't be read count as this cluster's, or they would stay for ever."""
+    Backups that can't be read count as this cluster's, or they would stay forever. The newest `keep`
+    complete backups stay, however many partial ones follow them."""
     own = [one for one in kept_in(folder) if (its := cluster_of(one)) is None or its.may_be(cluster)]
-    for old in own[:-keep]:
+    complete = [backup for backup in own if not _is_partial(backup)]
+    for old in sorted({*own[:-keep]} - {*complete[-keep:]}):
         old.unlink(missing_ok=True)
         for log in (log_of(old), *folder.glob(log_of(old, "*").name)):
             log.unlink(missing_ok=True)
     for aside in folder.glob(".state*"):
         if aside.stat().st_mtime < time.time() - _ABANDONED_SECONDS:
             aside.unlink(missing_ok=True)
+
+
+def _is_partial(backup: Path) -> bool:
+    """Check the file's content: earlier versions gave partial backups ordinary names."""
+    try:
+        with backup.open("rb") as file:
+            return bool(missing_groups(read_meta(file)))
+    except (InvalidError, OSError):
+        return False
 
 
 def _sync(folder: Path) -> None:

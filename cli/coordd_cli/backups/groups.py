@@ -61,11 +61,25 @@ class Backup(NamedTuple):
     first: Archive
     groups: Mapping[str, Archive] = {}
 
+    def missing(self, prefix: str = "") -> list[str]:
+        """Return the groups that owned keys with this prefix, and whose keys the backup lacks."""
+        return [
+            group.name
+            for group in self.first.meta.groups
+            if group.name not in self.groups
+            and any(owned.startswith(prefix) or prefix.startswith(owned) for owned in group.prefixes)
+        ]
+
     def all_keys(self) -> Iterator[ArchivedKey]:
         home = homes(self.first.meta.groups)
         for name, archive in {"": self.first, **self.groups}.items():
             found = archive.keys()
             yield from (one for one in found if home(one.key) == name)
+
+
+def missing_groups(meta: Meta) -> list[str]:
+    """Return the groups that could not be reached when a backup was saved."""
+    return [group.name for group in meta.groups if not group.size]
 
 
 def homes(groups: tuple[GroupArchive, ...]) -> Callable[[str], str]:

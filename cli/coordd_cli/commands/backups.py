@@ -67,11 +67,12 @@ def save(
 @snapshot.command("inspect")
 @command
 def check(call: Call, file: File) -> None:
-    """Read a whole file, check it, and say what it holds."""
+    """Read a whole file, check it, and say what it holds. Exit code 1 if it lacks the keys of a group."""
     from coordd_cli.backups.files import opened
 
     with opened(file) as found:
         meta, groups = found.first.meta, {name: one.meta.rows.get("kv", 0) for name, one in found.groups.items()}
+        missing = found.missing()
     facts = _facts(file, meta)
     if not call.render.json:
         del facts["rows"]
@@ -79,6 +80,8 @@ def check(call: Call, file: File) -> None:
         if meta.groups:
             facts["groups"] = ", ".join(f"{one.name} ({groups.get(one.name, 'no')} keys)" for one in meta.groups)
     call.render.one(facts)
+    if missing:
+        raise CoorddError(_partial_message(file, missing))
 
 
 @backup.command("restore")
@@ -107,6 +110,8 @@ def restore(
     if dry_run and prefix is None:
         raise UsageError("--dry-run compares keys: name their --prefix, or '' for all of them")
     with opened_at(call, file, _moment(at), cluster) if at else opened(file) as found:
+        if missing := found.missing(prefix or ""):
+            call.render.note(_partial_message(file, missing))
         if prefix is not None:
             _restore_keys(call, found, prefix, dry_run=dry_run)
             return
@@ -168,16 +173,23 @@ def show(
 ) -> None:
     """Print the value that a key has in a file, byte for byte. Exit code 3 if there is none."""
     from coordd_cli.backups.files import opened, opened_at
+    from coordd_cli.backups.groups import homes
 
     *kinds, key = words
     if kinds not in ([], ["kv"]):
         raise UsageError(f"one key can be shown, not {' '.join(words)!r}")
     with opened_at(call, file, _moment(at), cluster) if at else opened(file) as found:
+        if (owner := homes(found.first.meta.groups)(key)) in found.missing():
+            raise CoorddError(_partial_message(file, [owner]))
         value = next((one.value for one in found.all_keys() if one.key == key), None)
     if value is None:
         raise NotFoundError(f"there is no key {key!r} in {file}")
     sys.stdout.buffer.write(value)
     sys.stdout.buffer.flush()
+
+
+def _partial_message(file: Path, groups: list[str]) -> str:
+    return f"{file} is a partial backup: it lacks the keys of group {', '.join(groups)}"
 
 
 def _moment(text: str) -> "Moment":

@@ -10,6 +10,16 @@ from tests.integration.agents import coordctl
 from tests.integration.cluster import wait_for
 from tests.integration.groups.cluster import GroupCluster
 
+COORDCTL_WITHOUT_GROUPS = """
+from unittest import mock
+from coordd.errors import NoLeaderError
+from coordd_cli.main import main
+
+with mock.patch("coordd_cli.backups.groups._save_group", side_effect=NoLeaderError("no leader")):
+    main()
+"""
+"""Fails at once where the real command waits a minute for a group that has no quorum."""
+
 
 def test_one_file_has_all_keys_and_each_comes_back_to_its_place(tmp_path: Path) -> None:
     all_keys, before, of_group = (str(tmp_path / f"{name}.snap") for name in ("all", "before", "group"))
@@ -87,3 +97,42 @@ def test_the_log_of_a_group_is_kept_too(tmp_path: Path) -> None:
             run("backup", "save", "--keep", "1", str(folder))
             wait_for(lambda: len(list(folder.glob("*@metrics.log"))) == 1, "a log beside the new backup")
             follower.terminate()
+
+
+def test_failed_save_keeps_the_last_complete_backup(tmp_path: Path) -> None:
+    nightly, partial, directory = tmp_path / "nightly.snap", tmp_path / "nightly.snap.partial", tmp_path / "backups"
+    directory.mkdir()
+    with GroupCluster(tmp_path, 1) as cluster:
+        cluster.bootstrap()
+
+        def run(*arguments: str | Path, status: int = 0) -> str:
+            done = coordctl(cluster, *map(str, arguments))
+            assert done.returncode == status, done.stderr
+            return done.stdout + done.stderr
+
+        def save_without_the_group(*arguments: str | Path) -> None:
+            command = [sys.executable, "-c", COORDCTL_WITHOUT_GROUPS, "backup", "save", *arguments]
+            done = subprocess.run(command, env=cluster.environment, capture_output=True, text=True, timeout=120)
+            assert (done.returncode, "(g: " in done.stderr) == (1, True), done.stderr
+
+        for key in ("app/a", "m/a"):
+            run("kv", "put", key, "1")
+        run("group", "add", "g", "--prefix", "m/")
+        run("backup", "save", nightly)
+        run("backup", "save", "--keep", "1", directory)
+        complete, (kept,) = nightly.read_bytes(), directory.iterdir()
+
+        save_without_the_group(nightly)
+        for _ in range(2):
+            save_without_the_group("--keep", "1", directory)
+        assert nightly.read_bytes() == complete
+        assert sorted(file.suffix for file in directory.iterdir()) == [".partial", ".snap"]
+        assert kept.exists()
+        assert "lacks the keys of group g" in run("backup", "check", partial, status=1)
+        assert "lacks the keys of group g" in run("backup", "show", partial, "m/a", status=1)
+        assert run("backup", "show", partial, "app/a") == "1"
+        assert "lacks the keys of group g" in run("backup", "restore", partial, "--prefix", "")
+        assert "lacks the keys of group g" in run("backup", "restore", partial)
+        assert run("kv", "get", "m/a").strip() == "1"
+        run("backup", "save", "--keep", "1", directory)
+        assert [file.suffix for file in directory.iterdir()] == [".snap"]
