@@ -418,6 +418,20 @@ def test_a_transfer_that_fails_says_so(desk: Desk) -> None:
     assert "leads on" in text(body)
 
 
+@pytest.mark.parametrize(("silence", "expected"), [(1.0, "busy"), (60.0, "conflict")])
+def test_transfer_to_a_silent_server_is_refused_without_pausing_writes(
+    desk: Desk, silence: float, expected: str
+) -> None:
+    """Clients retry after `busy`, so only a short silence may give it."""
+    leading = desk.world.node.raft.replica.leading
+    assert leading is not None
+    leading.peers[desk.world.peers[0]].contact = desk.now - silence
+    desk.operator.turn(desk.now)
+    answer = desk.answer(TransferRequest("s2"))
+    assert (code(answer), leading.transfer) == (expected, None)
+    assert "s2" in text(answer)
+
+
 def test_a_single_server_says_at_once_that_no_other_can_lead(make_desk: MakeDesk) -> None:
     """`busy` would have clients try again."""
     assert code(make_desk(1).answer(TransferRequest())) == "conflict"

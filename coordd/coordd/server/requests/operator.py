@@ -289,6 +289,8 @@ class Operator:
             raise ConflictError(f"server {request.server} leads already")
         if self._node.configuration is not None and len(self._node.configuration.voters) == 1:
             raise ConflictError("there is no other server that could lead")
+        if target is not None:
+            self._require_able_to_lead(target, request.server, now)
         chosen = self._node.transfer(target, now)
         if isinstance(chosen, Refusal):
             raise refusal_error(chosen)
@@ -308,6 +310,15 @@ class Operator:
             return wire.Ok(0, f"{leader} leads now")
 
         self._until.append(_Until(waiter, ended, outcome))
+
+    def _require_able_to_lead(self, target: ServerId, name: str, now: float) -> None:
+        """Refuse a transfer that can't succeed, because each attempt pauses writes for an election timeout."""
+        if self._health.is_down(target):
+            raise ConflictError(f"server {name} is not responding; start it, or name another server")
+        replica = self._node.raft.replica
+        healthy = replica.healthy_voters(replica.leading, now) if replica.leading else ()
+        if all(progress.peer != target for progress in healthy):
+            raise BusyError(f"server {name} is not a healthy voter at the moment: try again")
 
     def _begin(self, answer: Accepted | Refusal) -> None:
         if isinstance(answer, Refusal):
