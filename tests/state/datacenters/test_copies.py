@@ -546,3 +546,20 @@ def test_a_prefix_that_is_written_all_the_time_is_copied_too(
         here.done(CopyKeys(APP, "dc1", part(here, there)))
     assert info(here).whole
     assert pairs(here) == pairs(there)
+
+
+@pytest.mark.parametrize("level", [10, 11])
+def test_leased_key_overwritten_after_a_promotion_is_kept_as_a_conflict(copy: World, there: World, level: int) -> None:
+    there.done(c.RaiseFeatureLevel(1, level))
+    there.done(c.CreateSession("lease", "", ttl_ms=10_000, behavior="delete", node_checks=()))
+    for key in ("app/primary", "app/same", "app/untouched"):
+        there.done(c.KvPut(key, b"db1", acquire="lease"))
+    pull(copy, there)
+    copy.done(k.SetHistory())
+    copy.done(PromoteKeys(APP))
+    copy.done(c.KvPut("app/primary", b"db2"))
+    copy.done(c.KvPut("app/same", b"db1"))
+    tell(there, copy, "dc2")
+    pull(there, copy)
+    assert pairs(there) == pairs(copy) | {"app/untouched": (b"db1", 0)}
+    assert aside(there) == ({"app/primary": b"db1"} if level >= 11 else {})

@@ -89,7 +89,11 @@ class _Here:
         return gone.modify_index if gone is not None else 0
 
     def put(self, key: str, value: bytes, flags: int) -> None:
-        kv.write(self._rows, KvPut(key, value, flags), self._rows.kv.get(key), "", 0)
+        old = self._rows.kv.get(key)
+        if self._rows.feature_level >= 11 and old is not None and old.value != value and self.get(key) is None:
+            # A key that expires with a session or lease is never mirrored, so only this side has its value.
+            self.set_aside(key, Held(old.value, kv.unsigned(old.flags), old.modify_index))
+        kv.write(self._rows, KvPut(key, value, flags), old, "", 0)
 
     def remove(self, key: str) -> None:
         kv.remove(self._rows, key)
