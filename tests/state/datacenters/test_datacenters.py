@@ -21,6 +21,7 @@ from coordd.messages.datacenter import (
 )
 from coordd.messages.entry import encode_configuration
 from coordd.messages.query import ListPolicies, ListTokens
+from coordd.state.datacenters.datacenters import lets_in
 from coordd.types import Configuration
 from tests.state.world import SECOND, World
 
@@ -318,3 +319,15 @@ def test_a_promotion_begins_the_history_that_the_other_side_follows(present: Wor
     assert not present.machine.begins_to_follow(FollowKeys("b/", "dc9"))
     present.done(PromoteKeys("app/", incomplete=True))
     assert present.ask(ReadCopy("app/", CopiedTo())).value.epoch == 1
+
+
+@pytest.mark.parametrize("offer", [Offer("other-accessor", ""), None])
+def test_changing_the_token_of_a_joined_datacenter_requires_acl_write(world: World, offer: Offer | None) -> None:
+    def required(command: JoinDatacenter) -> set[str]:
+        return {permission.resource for permission in lets_in(world.machine._rows, command)}
+
+    world.done(RaiseFeatureLevel(1, 9))
+    again = joining(offer=offer, shown_hash=sha256(b"chosen by the sender").digest())
+    assert required(again) == {"operator"}
+    world.done(joining(offer=Offer("accessor", '{"service": {"db": "read"}}'), shown_hash=sha256(b"s").digest()))
+    assert required(again) == {"operator", "acl"}

@@ -249,7 +249,8 @@ def lets_in(rows: Rows, item: InviteDatacenter | JoinDatacenter) -> Permissions:
     if isinstance(item, JoinDatacenter) and item.secret:
         return ()
     gives_rights = item.offer is not None and item.offer.rules
-    return (*OPERATOR_WRITE(rows, item), *(ACL_WRITE(rows, item) if gives_rights else ()))
+    changes_token = isinstance(item, JoinDatacenter) and rows.datacenter_tokens.get(item.name) is not None
+    return (*OPERATOR_WRITE(rows, item), *(ACL_WRITE(rows, item) if gives_rights or changes_token else ()))
 
 
 class _Itself(Permission):
