@@ -121,6 +121,8 @@ class Register(CommandOfLevel1, frozen=True, tag="cr"):
     run: Annotated[AgentRun | None, since(2, dispensable=True)] = None
     """The agent of the node, which takes it if no other agent has it. If None, nobody checks that."""
     later_fields: Annotated[tuple[LaterFields, ...], since(4, dispensable=True)] = ()
+    removed_checks: Annotated[tuple[str, ...], since(11, dispensable=True)] = ()
+    """Ids of the node's checks to remove in the same write, before `checks` are stored."""
 
 
 class Deregister(CommandOfLevel1, frozen=True, tag="cd"):

@@ -203,6 +203,8 @@ def register(rows: Rows, item: command.Register) -> Permissions:
         if check.service_id in names:
             continue
         needed.update(_service(rows, item.node, check.service_id) or (Permission("node", item.node, "write"),))
+    for check_id in item.removed_checks:
+        needed.update(deregister(rows, command.Deregister(item.node, check_id=check_id)))
     return tuple(sorted(needed)) or (Permission("node", item.node, "write"),)
 
 

@@ -21,7 +21,15 @@ from coordd.messages.command import (
     UpdateCoordinates,
 )
 from coordd.messages.coordinate import coordinate_fault
-from coordd.messages.validation import address_fault, details_fault, host_fault, hosts_of, map_fault, service_fault
+from coordd.messages.validation import (
+    CHECK_ID_LENGTH,
+    address_fault,
+    details_fault,
+    host_fault,
+    hosts_of,
+    map_fault,
+    service_fault,
+)
 from coordd.state.events import timeline
 from coordd.state.file.indexes import OWNER
 from coordd.state.limits import Refused, check_name, check_text, refuse_for
@@ -52,6 +60,7 @@ def register(rows: Rows, command: Register) -> Done:
         beside = _put_details(rows, command.node, details.get(service.id, ServiceDetails(service.id)))
         beside |= later.put(rows, command.node, "service", service.id, fields)
         changed |= _put_service(rows, command.node, service, beside)
+    health.remove_checks(rows, command.node, dict.fromkeys(command.removed_checks))
     changed |= health.put_checks(rows, command.node, command.checks, command.check_details, fields)
     if changed:
         rows.touch("node", fold(command.node))
@@ -74,7 +83,7 @@ def deregister(rows: Rows, command: Deregister) -> Done:
 
 
 def parts_of(command: Register) -> int:
-    return len(command.services) + len(command.checks)
+    return len(command.services) + len(command.checks) + len(command.removed_checks)
 
 
 def changes_node(rows: Rows, command: Register) -> bool:
@@ -136,6 +145,8 @@ def _check(rows: Rows, command: Register) -> None:
     ):  # an agent checks new registrations itself, and keeps older ones
         refuse_for(host_fault(command.address, *command.tagged_addresses.values()))
         refuse_for(host_fault(*chain.from_iterable(map(hosts_of, command.services))))
+    for check_id in command.removed_checks:
+        check_name("check id", check_id, length=CHECK_ID_LENGTH)
     for service_details in command.service_details:
         refuse_for(details_fault(service_details))
     for fields in command.later_fields:
