@@ -6,7 +6,7 @@ and `db`.
 """
 
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Literal, NamedTuple, TypeAlias
 
 import msgspec
@@ -23,9 +23,9 @@ from coordd.messages.command import (
 )
 from coordd.messages.query import CatalogEntry
 from coordd.services.check_kinds import CONFLICT_CHECK, RESERVED_CHECKS
+from coordd_agent.catalog.batches import Batch, atomic_groups, by_owner, pack, single_items
 from coordd_agent.services.registry import Registry
 
-_ITEMS_PER_COMMAND = 64
 LEAST_S, MOST_S = 1.0, 60.0
 """Shortest and longest pause before the next attempt. It doubles each time."""
 _LASTING = 4
@@ -87,7 +87,8 @@ def difference(
     - `renewed`: services that were registered again. Their tags replace those in the catalog, even
       if others may change them there.
 
-    Removals come first, because an id may have moved from one service to another.
+    Services are removed first, because a check may have moved away from one of them. `batches.py`
+    decides which of the other changes share a command.
     """
     if ("node", node.name) in refused:
         return []
@@ -96,32 +97,37 @@ def difference(
         for key, one in registry.services.items()
     }
     wanted_checks = registry.catalog_checks()
-    commands: list[SyncCommand] = [
-        Deregister(node.name, service_id=key) for key in sorted(catalog.services) if key not in wanted_services
-    ]
-    for key, known in sorted(catalog.checks.items()):
-        gone_with_its_service = known.service_id and known.service_id not in wanted_services
-        if key not in wanted_checks and not gone_with_its_service:
-            commands.append(Deregister(node.name, check_id=key))
-    commands = [one for one in commands if item_of(one) not in refused]
+    gone = [key for key in sorted(catalog.services) if key not in wanted_services and ("removal", key) not in refused]
+    remaining = {
+        key: one for key, one in catalog.checks.items() if not one.service_id or one.service_id in wanted_services
+    }
     fields = registry.later_fields()
-    services = [
-        one
+    services = {
+        key: one
         for key, one in sorted(wanted_services.items())
         if (catalog.services.get(key) != one or fields[key] != catalog.later_fields.get(key, {}))
         and ("service", key) not in refused
-    ]
+    }
     absent = {key for key in wanted_services if ("service", key) in refused and key not in catalog.services}
     details = registry.catalog_details()
-    checks = [
-        one
-        for key, one in sorted(wanted_checks.items())
-        if (_differs(one, catalog.checks.get(key), key in held) or details.get(key) != catalog.check_details.get(key))
-        and ("check", key) not in refused
-        and one.service_id not in absent
-    ]
-    registers = _registers(node, services, checks, skip_node_update=catalog.node == node)
-    return commands + [_with_details(one, details, fields) for one in registers]
+
+    def is_due(key: str, check: CheckDefinition) -> bool:
+        if check.service_id in services:  # the catalog may have lost the service since it was read
+            return True
+        differs = _differs(check, remaining.get(key), key in held) or details.get(key) != catalog.check_details.get(key)
+        return differs and ("check", key) not in refused and check.service_id not in absent
+
+    changes = Batch(
+        list(services.values()),
+        [one for key, one in sorted(wanted_checks.items()) if is_due(key, one)],
+        [key for key in sorted(remaining) if key not in wanted_checks and ("removal", key) not in refused],
+    )
+    groups = atomic_groups(changes, remaining)
+    if refused:
+        groups = [group for group in groups if not group.overstates_health(remaining, wanted_checks)]
+    template = _with_details(_register(node, skip_node_update=catalog.node == node), details, fields, changes)
+    batches = list(pack(groups, remaining)) or ([] if template.skip_node_update else [Batch()])
+    return [*(Deregister(node.name, service_id=key) for key in gone), *(_command(template, batch) for batch in batches)]
 
 
 def claim(node: LocalNode, known: LocalNode | None) -> Register:
@@ -129,7 +135,7 @@ def claim(node: LocalNode, known: LocalNode | None) -> Register:
     changed. The metadata of a new node follows with its services."""
     if known is None:
         return Register(node.name, node.address, node.node_id)
-    return _register(node, [], [], skip_node_update=known == node)
+    return _register(node, skip_node_update=known == node)
 
 
 def item_of(command: SyncCommand) -> Item:
@@ -138,7 +144,16 @@ def item_of(command: SyncCommand) -> Item:
         return ("removal", command.service_id or command.check_id)
     if command.services:
         return ("service", command.services[0].id)
-    return ("check", command.checks[0].id) if command.checks else ("node", command.node)
+    if command.checks:
+        return ("check", command.checks[0].id)
+    return ("removal", command.removed_checks[0]) if command.removed_checks else ("node", command.node)
+
+
+def batch_of(command: SyncCommand) -> Batch:
+    """Return the services and checks that a command writes, and the single checks that it removes."""
+    if isinstance(command, Deregister):
+        return Batch(removed_checks=[command.check_id] if command.check_id else [])
+    return Batch(list(command.services), list(command.checks), list(command.removed_checks))
 
 
 def _kept_tags(definition: ServiceDefinition, known: ServiceDefinition | None) -> ServiceDefinition:
@@ -155,67 +170,59 @@ def _differs(wanted: CheckDefinition, known: CheckDefinition | None, hold_output
     return msgspec.structs.replace(wanted, output="") != msgspec.structs.replace(known, output="")
 
 
-def _registers(
-    node: LocalNode, services: list[ServiceDefinition], checks: list[CheckDefinition], skip_node_update: bool
-) -> Iterator[Register]:
-    """Yield commands of limited size, each service with its checks, or it would count as passing."""
-    if not services and not checks:
-        if not skip_node_update:
-            yield _register(node, [], [], skip_node_update)
-        return
-    items: list[ServiceDefinition | CheckDefinition] = []
-    new = {one.id for one in services}
-    for service in services:
-        items += [service, *(check for check in checks if check.service_id == service.id)]
-    items += [check for check in checks if check.service_id not in new]
-    for at in range(0, len(items), _ITEMS_PER_COMMAND):
-        some = items[at : at + _ITEMS_PER_COMMAND]
-        some_services = [one for one in some if isinstance(one, ServiceDefinition)]
-        some_checks = [one for one in some if isinstance(one, CheckDefinition)]
-        yield _register(node, some_services, some_checks, skip_node_update)
-
-
-def _register(
-    node: LocalNode, services: list[ServiceDefinition], checks: list[CheckDefinition], skip_node_update: bool
-) -> Register:
+def _register(node: LocalNode, skip_node_update: bool) -> Register:
     return Register(
         node=node.name,
         address=node.address,
         node_id=node.node_id,
         meta=node.meta,
         tagged_addresses=node.tagged_addresses,
-        services=tuple(services),
-        checks=tuple(checks),
         skip_node_update=skip_node_update,
         later_fields=(LaterFields("node", "", node.later),) if node.later else (),
     )
 
 
 def _with_details(
-    command: Register, details: Mapping[str, str], fields: Mapping[str, dict[str, FieldValue]]
+    command: Register, details: Mapping[str, str], fields: Mapping[str, dict[str, FieldValue]], changes: Batch
 ) -> Register:
     return msgspec.structs.replace(
         command,
-        check_details=tuple(CheckDetails(one.id, details[one.id]) for one in command.checks if one.id in details),
+        check_details=tuple(CheckDetails(one.id, details[one.id]) for one in changes.checks if one.id in details),
         later_fields=command.later_fields
-        + tuple(LaterFields("service", one.id, fields[one.id]) for one in command.services if fields[one.id]),
+        + tuple(LaterFields("service", one.id, fields[one.id]) for one in changes.services if fields[one.id]),
     )
 
 
-def apart(command: SyncCommand) -> list[SyncCommand]:
-    """Divide a refused command, to find out which part of it is refused. An indivisible one is
-    returned as it is. The node comes first, since the catalog accepts nothing else without it."""
-    if not isinstance(command, Register) or len(command.services) + len(command.checks) == 0:
+def _command(template: Register, batch: Batch) -> SyncCommand:
+    """Return the command that writes a batch, with the node and the matching details of `template`."""
+    if template.skip_node_update and len(batch) == len(batch.removed_checks) == 1:
+        return Deregister(template.node, check_id=batch.removed_checks[0])
+    service_ids, check_ids = {one.id for one in batch.services}, {one.id for one in batch.checks}
+    return msgspec.structs.replace(
+        template,
+        services=tuple(batch.services),
+        checks=tuple(batch.checks),
+        removed_checks=tuple(batch.removed_checks),
+        check_details=tuple(one for one in template.check_details if one.id in check_ids),
+        later_fields=tuple(one for one in template.later_fields if one.thing == "node" or one.id in service_ids),
+    )
+
+
+def apart(command: SyncCommand, catalog: Mapping[str, CheckDefinition] = {}) -> list[SyncCommand]:
+    """Split a refused command by one step, to find out which part of it is refused. An indivisible
+    one is returned as it is. `catalog` has the catalog's checks. The node comes first, since the
+    catalog accepts nothing else without it."""
+    if not isinstance(command, Register) or not (changes := batch_of(command)):
         return [command]
-    node = msgspec.structs.replace(command, services=(), checks=())
     rest = msgspec.structs.replace(command, skip_node_update=True)
-    own = {one.id: tuple(c for c in command.checks if c.service_id == one.id) for one in command.services}
-    pieces = [msgspec.structs.replace(rest, services=(one,), checks=own[one.id]) for one in command.services]
-    others = [check for check in command.checks if check.service_id not in own]
-    pieces += [msgspec.structs.replace(rest, services=(), checks=(check,)) for check in others]
-    if command.skip_node_update:
-        return list(pieces) if len(pieces) > 1 else [command]
-    return [node, *pieces]
+    parts = atomic_groups(changes, catalog)
+    if not command.skip_node_update:
+        return [_command(command, Batch()), *(_command(rest, part) for part in parts)]
+    if len(parts) == 1:
+        parts = by_owner(changes, catalog)
+    if len(parts) == 1 and not changes.services:
+        parts = single_items(changes)
+    return [_command(rest, part) for part in parts] if len(parts) > 1 else [command]
 
 
 def misled_by(command: SyncCommand, catalog: CatalogCopy) -> str:
@@ -244,6 +251,8 @@ def take_over(catalog: CatalogCopy, command: SyncCommand) -> None:
         for service in command.services:
             catalog.services[service.id] = service
             catalog.later_fields[service.id] = later.get(("service", service.id), {})
+        for key in command.removed_checks:
+            catalog.checks.pop(key, None)
         for check in command.checks:
             catalog.checks[check.id] = check
             catalog.check_details.pop(check.id, None)

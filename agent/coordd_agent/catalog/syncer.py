@@ -8,7 +8,8 @@ copy is read anew, because others can change the catalog too.
 so an output alone is written only after a pause (`output_interval_s`).
 
 **Refusals.** A refused command is divided until the refused part is found, which is left out and
-tried again later (`Refusals`). A service that misleads others for some seconds is removed.
+tried again later (`Refusals`). Other parts wait with it if they alone would make an instance look
+healthier than it is. A service that misleads others for some seconds is removed.
 
 **Two agents with one node name.** Each write carries the id of this run of the agent, and the
 servers accept writes from only one run (`coordd.state.services.ownership`). The agent that is
@@ -28,7 +29,7 @@ import msgspec
 
 from coordd.client import request_types
 from coordd.errors import ConflictError, CoorddError, DeniedError, InvalidError
-from coordd.messages.command import AgentRun, Deregister, Done, LockGrant, Register, ServiceDefinition
+from coordd.messages.command import AgentRun, CheckDefinition, Deregister, Done, LockGrant, Register, ServiceDefinition
 from coordd.messages.query import Catalog, NodeCatalog
 from coordd.pause import Pause
 from coordd.services.check_kinds import CONFLICT_CHECK
@@ -40,6 +41,7 @@ from coordd_agent.catalog.sync import (
     Refusals,
     SyncCommand,
     apart,
+    batch_of,
     catalog_copy,
     claim,
     conflict_report,
@@ -117,6 +119,10 @@ class Syncer:
         self._sent: dict[str, ServiceDefinition] = {}
         """The definitions of the services when the catalog was last up to date."""
         self._output_sent: dict[str, float] = {}
+        self._round_checks: dict[str, CheckDefinition] = {}
+        """The checks that the catalog should have after this round."""
+        self._unconfirmed: set[str] = set()
+        """Ids in the `removed_checks` of this round's commands."""
         self._index: Index = 0
         self._changed = asyncio.Event()
         self._awaited = asyncio.Event()
@@ -258,10 +264,12 @@ class Syncer:
                 await self._send(claim(self.node, copy.node), copy)
             registered = {key: one.definition for key, one in self._registry.services.items()}
             renewed = {key for key, one in registered.items() if self._sent.get(key, one) != one}
+            self._round_checks, self._unconfirmed = self._registry.catalog_checks(), set()
             for command in difference(self.node, self._registry, copy, self._held(now), left_out, renewed):
                 if self._stopped:
                     return True
                 await self._send(command, copy)
+            await self._confirm_removals(copy)
             self._refusals.end_round()
             refused = self._refusals.errors
             if self._registry.report_refused(self._refused_services()):
@@ -285,17 +293,8 @@ class Syncer:
         try:
             done = await self._write(command)
         except _REFUSALS as error:
-            pieces = apart(command)
-            if len(pieces) == 1:
-                item = item_of(command)
-                if isinstance(error, DeniedError) and await self._write_for_owner(command, copy):
-                    return
-                if isinstance(error, DeniedError) and self._refusals.lasts(item):
-                    await self._withdraw(misled_by(command, copy), copy)
-                self._refusals.add(item, self._definition_of(item), error, time.monotonic())
-                return
-            for piece in pieces:
-                await self._send(piece, copy)
+            if not (isinstance(error, DeniedError) and await self._write_for_owner(command, copy)):
+                await self._send_parts(command, copy, error)
             return
         if not self._is_held:
             self._is_held = self.was_held = True
@@ -303,16 +302,44 @@ class Syncer:
             self._on_held()
         self._written(command, copy, done.index)
 
+    async def _send_parts(self, command: SyncCommand, copy: CatalogCopy, error: CoorddError) -> None:
+        """Send the parts of a refused command, or remember the refusal if it has none."""
+        parts = apart(command, copy.checks)
+        if len(parts) == 1:
+            item = item_of(command)
+            if isinstance(error, DeniedError) and self._refusals.lasts(item):
+                await self._withdraw(misled_by(command, copy), copy)
+            self._refusals.add(item, self._definition_of(item), error, time.monotonic())
+            return
+        for part in parts:
+            if batch_of(part).overstates_health(copy.checks, self._round_checks):
+                await self._send_parts(part, copy, error)
+            else:
+                await self._send(part, copy)
+
+    async def _confirm_removals(self, copy: CatalogCopy) -> None:
+        """Remove checks one by one if the cluster has ignored `removed_checks`, as it does below
+        feature level 11. Until then an instance has too many checks, which is safe."""
+        removed = self._unconfirmed - copy.checks.keys()
+        if not removed or self._stopped:
+            return
+        shown = (await self._read()).checks
+        for key in sorted(removed & shown.keys()):
+            copy.checks[key] = shown[key]
+            await self._send(Deregister(self.node.name, check_id=key), copy)
+
     def _written(self, command: SyncCommand, copy: CatalogCopy, index: Index) -> None:
         self._index = index
         take_over(copy, command)
+        self._unconfirmed.update(getattr(command, "removed_checks", ()))
         now = time.monotonic()
         self._output_sent |= {one.id: now for one in getattr(command, "checks", ())}
 
     async def _write_for_owner(self, command: SyncCommand, copy: CatalogCopy) -> bool:
         """Send the command again with the token that registered the service, as Consul does.
         Returns False if that is denied too."""
-        if not (token := self._tokens.get(_service_of(command, copy), "")):
+        tokens = {self._tokens.get(owner, "") for owner in _owners(command, copy)}
+        if len(tokens) != 1 or not (token := tokens.pop()):
             return False
         try:
             done = await self._write(command, token)
@@ -441,9 +468,9 @@ async def _wait(event: asyncio.Event, seconds: float) -> bool:
     return True
 
 
-def _service_of(command: SyncCommand, copy: CatalogCopy) -> str:
-    """Return the service that an indivisible command refers to, or "" for the node."""
-    if isinstance(command, Register):
-        return next((one.id for one in command.services), next((one.service_id for one in command.checks), ""))
-    check = copy.checks.get(command.check_id)
-    return command.service_id or (check.service_id if check is not None else "")
+def _owners(command: SyncCommand, copy: CatalogCopy) -> set[str]:
+    """Return the ids of the services that a command changes. "" stands for the node."""
+    if isinstance(command, Deregister) and command.service_id:
+        return {command.service_id}
+    updates_node = isinstance(command, Register) and not command.skip_node_update
+    return batch_of(command).owners(copy.checks) | ({""} if updates_node else set())
