@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Iterator
+from functools import cache
 
 from coordd.messages.key_bytes import BYTES
 from coordd.messages.keyspace import LEASE
@@ -17,6 +18,24 @@ HAS_BYTES = f"key GLOB '*[{chr(BYTES)}-{chr(BYTES + 255)}]*'"
 LOCKED_KEY = f"session <> '' AND session NOT GLOB '{LEASE}*' AND key NOT GLOB '*/.lock'"
 """Condition for a key that is listed as locked (`kv.is_locked`)."""
 
+
+@cache
+def byte_order(column: str) -> str:
+    """Return SQL for the hexadecimal bytes of a key as etcd's clients see it. The digits sort like
+    the bytes.
+
+    The character for byte 0xXY (`messages/key_bytes.py`) is seven fixed digits in UTF-8 and then Y,
+    so one `replace` for each X decodes it. X = F comes last, because its output could form a pattern.
+
+    Only built-in functions appear, so earlier versions and `sqlite3` can maintain and verify the
+    indexes. Changing the expression requires new index names.
+    """
+    digits = f"hex({column})"
+    for high in range(16):
+        digits = f"replace({digits}, '{chr(BYTES + 16 * high).encode().hex().upper()[:-1]}', '{high:X}')"
+    return f"CASE WHEN instr(CAST({column} AS BLOB), x'F48F') THEN {digits} ELSE hex({column}) END"
+
+
 _INDEXES = (
     "CREATE INDEX IF NOT EXISTS prepared_queries_by_name ON prepared_queries (name COLLATE NOCASE) WHERE template = 0",
     "CREATE INDEX IF NOT EXISTS prepared_templates ON prepared_queries (name COLLATE NOCASE) WHERE template = 1",
@@ -26,6 +45,8 @@ _INDEXES = (
     f"CREATE INDEX IF NOT EXISTS kv_locked ON kv (key) WHERE {LOCKED_KEY}",
     f"CREATE INDEX IF NOT EXISTS kv_of_bytes ON kv (key) WHERE {HAS_BYTES}",
     "CREATE INDEX IF NOT EXISTS key_events_by_key ON key_events (key, revision, place, modify_index)",
+    f"CREATE INDEX IF NOT EXISTS kv_by_bytes ON kv ({byte_order('key')})",
+    f"CREATE INDEX IF NOT EXISTS key_events_by_bytes ON key_events ({byte_order('key')}, key, revision)",
     "CREATE INDEX IF NOT EXISTS kv_delays_by_time ON kv_delays (delayed_until)",
     "CREATE INDEX IF NOT EXISTS services_by_name ON services (name COLLATE NOCASE, node, id)",
     "CREATE INDEX IF NOT EXISTS services_by_address ON services (address, node, id) WHERE address <> ''",

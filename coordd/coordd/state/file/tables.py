@@ -16,7 +16,7 @@ have changed it.
 """
 
 import sqlite3
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from functools import cache
 from hashlib import blake2b
 from itertools import islice
@@ -181,6 +181,14 @@ class Table(Generic[Row]):
         sql = f"SELECT {expression} FROM {self.name} {tail}"  # noqa: S608
         [(value,)] = self._read(sql, parameters)
         return int(value or 0)
+
+    def iterate(self, sql: str, parameters: Sequence[SqlValue]) -> Generator[tuple[Any, ...]]:
+        """Yield the results of a SELECT as SQLite finds them. The caller flushes first, and closes
+        the generator before the next write."""
+        try:
+            yield from self._connection.execute(sql, parameters)
+        except FAILURES as error:
+            raise storage_error(error, f"table {self.name} of the replicated state", "read") from error
 
     def twin(self, name: str) -> "Table[Row]":
         """Return another table for the same kind of rows, which can take this one's place."""

@@ -1,16 +1,16 @@
 """Translates ranges of keys to SQL, in the order of their bytes (`messages/key_bytes.py`).
 
-That is the order of their text for nearly all keys, so the table's own index finds them. Keys that
-are no text are stored in a form that sorts elsewhere, and have an index of their own.
+Binary keys are stored as text that sorts elsewhere, so `kv` and `key_events` have an index in byte
+order (`indexes.byte_order`). Below feature level 7, ranges follow the order of the text.
 """
 
 from typing import Any, NamedTuple
 
-from coordd.messages.key_bytes import behind, byte_range, bytes_of, common_prefix, first_text, ordered_part
+from coordd.messages.key_bytes import byte_range, bytes_of, common_prefix, first_text, ordered_part
 from coordd.messages.keyspace import prefix_end
-from coordd.state.file.indexes import HAS_BYTES
+from coordd.state.file.indexes import HAS_BYTES, byte_order
 from coordd.state.file.tables import SqlValue, Table
-from coordd.state.rows import IN_BYTES, Rows
+from coordd.state.rows import Rows
 from coordd.state.topics import key_range
 
 
@@ -20,23 +20,47 @@ class Keys(NamedTuple):
     order: str
 
 
+def keys_by_index(rows: Rows, key: str, end: str | None) -> Keys:
+    """Return SQL for the keys from `key` on and below `end`; `topics.key_range` explains `end`.
+
+    The SQL reads only the matching entries of the byte-order index of `kv` or `key_events`. Any
+    column other than the key costs a lookup in the table.
+    """
+    if end is None or rows.feature_level < 7:
+        return Keys(*key_range("key", key, end), "key")
+    return _in_byte_order(key, end, "+key", byte_order("key"))  # "+" keeps SQLite from using an index
+
+
 def keys_within(rows: Rows, key: str, end: str | None, table: Table[Any] | None = None, column: str = "key") -> Keys:
-    """Return SQL for the keys from `key` on and below `end`; `topics.key_range` explains `end`. If
-    only one table is searched, pass it as `table`: the SQL is faster if that table has nothing but
-    text in the range. Below level 7 the order is that of texts."""
+    """Return SQL for the same keys as `keys_by_index`, for a statement that reads other columns.
+
+    Pass `rows.kv` as `table` to search that table: the SQL scans it directly if it has no binary key
+    near the range, and uses the byte-order index otherwise. Without `table`, the SQL works on any
+    table, and filters all rows that share the range's text prefix.
+    """
     if end is None or rows.feature_level < 7:
         return Keys(*key_range(column, key, end), column)
-    asked, beneath = byte_range(key, end), common_prefix(key, end)
-    where, values = key_range(column, ordered_part(key), prefix_end(beneath))
-    if table is not None and not table.column("1", f"WHERE {HAS_BYTES} AND {where} LIMIT 1", values):
-        low, high = first_text(asked.first), first_text(asked.end) or ""
-        return Keys("0", (), column) if low is None else Keys(*key_range(column, low, high), column)
-    in_bytes, bounds = f"{IN_BYTES}({column})", list[SqlValue](values)
-    if asked.first != bytes_of(beneath):
-        where, bounds = f"{where} AND {in_bytes} >= ?", [*bounds, asked.first]
-    if asked.end != behind(bytes_of(beneath)):
-        where, bounds = f"{where} AND {in_bytes} < ?", [*bounds, asked.end]
-    return Keys(where, tuple(bounds), in_bytes)
+    if table is None:
+        return _in_byte_order(key, end, column, byte_order(f"+{column}"))
+    where, values = _enclosing_text_range(column, key, end)
+    if table.column("1", f"WHERE {HAS_BYTES} AND {where} LIMIT 1", values):
+        return keys_by_index(rows, key, end)
+    bounds = byte_range(key, end)
+    low, high = first_text(bounds.first), first_text(bounds.end) or ""
+    return Keys("0", (), column) if low is None else Keys(*key_range(column, low, high), column)
+
+
+def _in_byte_order(key: str, end: str, column: str, order: str) -> Keys:
+    # The text range is part of the result: it excludes some keys from before level 7 that spell text
+    # with the characters for bytes, and all versions must agree on them.
+    text_where, text_values = _enclosing_text_range(column, key, end)
+    bounds = byte_range(key, end)
+    where, values = key_range(order, bounds.first.hex().upper(), bounds.end.hex().upper())
+    return Keys(f"{text_where} AND {where}", (*text_values, *values), order)
+
+
+def _enclosing_text_range(column: str, key: str, end: str) -> tuple[str, tuple[str, ...]]:
+    return key_range(column, ordered_part(key), prefix_end(common_prefix(key, end)))
 
 
 def is_within(rows: Rows, one: str, key: str, end: str | None) -> bool:

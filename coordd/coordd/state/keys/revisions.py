@@ -1,15 +1,18 @@
 """Reads ranges of keys as they were at a revision, and the events after one (`history.py`)."""
 
+from collections import deque
+from collections.abc import Generator, Iterator
+from contextlib import closing
+from itertools import islice
 from typing import Any, NamedTuple
 
 from coordd.access.authorizer import Authorizer
 from coordd.errors import CompactedError
 from coordd.messages.keyspace import KvEvent, KvEvents, KvPair, ListKvEvents, Range, ReadRange
 from coordd.state import views
-from coordd.state.file.indexes import HAS_BYTES
-from coordd.state.file.tables import READ_AT_ONCE, SqlValue
+from coordd.state.file.tables import CACHED_VALUE_BYTES, READ_AT_ONCE, SqlValue
 from coordd.state.keys.history import position
-from coordd.state.keys.ranges import keys_within
+from coordd.state.keys.ranges import Keys, keys_by_index, keys_within
 from coordd.state.keys.schema import KeyEventRow, KeyHistoryRow, KvRow
 from coordd.state.limits import Refused
 from coordd.state.rows import Rows
@@ -19,6 +22,8 @@ from coordd.types import Index
 _ROOM_BYTES = 1 << 20
 PAIR_BYTES = 256
 """Size of a key in an answer, without its value."""
+_UNSENT_VALUE_DIVISOR = 16
+"""A value that `keys_only` leaves out counts with this fraction of its size, because it is still read."""
 _SEARCHED_AT_ONCE = 10_000
 """How many events are searched for those of the range, for one page."""
 _MOST_EVENTS = 1_000
@@ -74,33 +79,58 @@ def read_range(rows: Rows, read: ReadRange, room: Room) -> Range:
         if row is None or not room.has(len(row.value)):
             return Range(count=int(row is not None), cut=row is not None)
         return Range(views.pairs([row]).pairs, 1)
-    sources = _sources(rows, read, at)
-    count = 0
-    if read.count_only or not read.skip:
-        for table, where, values, _ in sources:
-            count += rows.look(f"SELECT count(*) FROM {table} WHERE {where}", values)[0][0]  # noqa: S608  # texts of this module
+    is_past = 0 < read.revision < at.revision
+    count = _count(rows, read, is_past) if read.count_only or not read.skip else 0
     if read.count_only:
         return Range(count=count)
     most = max(0, room.left) // PAIR_BYTES + 1
-    found = _listed(rows, read, sources, min(most, read.limit or most) + 1)
-    wanted = found[: read.limit] if read.limit else found
-    shown = []
-    for number, (key, *event) in enumerate(wanted):
-        revision, place = event[:2] or (0, 0)
-        if not revision and number % READ_AT_ONCE == 0:
-            rows.kv.read_ahead(one[0] for one in wanted[number : number + READ_AT_ONCE])
-        row = KvRow._make(rows.key_events.need(revision, place)[_FIRST_OF_KEY:]) if revision else rows.kv.need(key)
-        if read.keys_only:
-            row = row._replace(value=b"")
-        if not room.has(len(row.value)):
-            break
-        shown.append(row)
-    return Range(views.pairs(shown).pairs, count, len(found) > len(wanted), len(shown) < len(wanted))
+    with closing(_listed(rows, read, _sources(rows, read, is_past), min(most, read.limit or most) + 1)) as listed:
+        wanted = islice(listed, read.limit or None)
+        shown, cut = _page(rows, read, wanted, room)
+        if cut and read.skip and rows.feature_level >= 11:  # finding `more` would pass the rest for every page
+            return Range(views.pairs(shown).pairs, count, cut=True)
+        deque(wanted, maxlen=0)
+        return Range(views.pairs(shown).pairs, count, next(listed, None) is not None, cut)
 
 
-def _listed(rows: Rows, read: ReadRange, sources: tuple[_Source, ...], most: int) -> list[tuple[Any, ...]]:
-    """Return the key of each pair in the requested order, and its event or 0 if the sources are
-    two. In the order of keys SQLite merges them, and reads no more than is returned."""
+def _page(rows: Rows, read: ReadRange, listed: Iterator[tuple[Any, ...]], room: Room) -> tuple[list[KvRow], bool]:
+    """Read the rows of the listed keys until the response is full. Return the rows, and whether a
+    key did not fit."""
+    shown, batch_size = list[KvRow](), 1
+    while batch := list(islice(listed, batch_size)):
+        rows.kv.read_ahead(key for key, *event in batch if not any(event[:1]))
+        batch_size = READ_AT_ONCE
+        for key, *event in batch:
+            revision, place = event[:2] or (0, 0)
+            row = KvRow._make(rows.key_events.need(revision, place)[_FIRST_OF_KEY:]) if revision else rows.kv.need(key)
+            if len(row.value) > CACHED_VALUE_BYTES:  # SQLite reads large rows whole to find a key
+                batch_size = 1
+            size = 0 if read.keys_only else len(row.value)
+            if rows.feature_level >= 11:
+                size = len(key.encode()) + (size or len(row.value) // _UNSENT_VALUE_DIVISOR)
+            if not room.has(size):
+                return shown, True
+            shown.append(row._replace(value=b"") if read.keys_only else row)
+    return shown, False
+
+
+def _count(rows: Rows, read: ReadRange, is_past: bool) -> int:
+    """Return the number of keys in the range. Without a lease, no row of `kv` is read: the count at
+    an earlier revision is the present count with later creations and deletions undone."""
+    if read.lease:
+        sql = "SELECT count(*) FROM {0.table} WHERE {0.where}"
+        return sum(rows.look(sql.format(source), source.values)[0][0] for source in _sources(rows, read, is_past))
+    where, values, _ = keys_by_index(rows, read.key, read.end)
+    count = rows.kv.scalar("count(*)", f"WHERE {where}", values)
+    if is_past:
+        where, values, _ = _later_events(rows, read)
+        count += rows.key_events.scalar("sum((deleted > 0) - (create_index = 0))", f"WHERE {where}", values)
+    return count
+
+
+def _listed(rows: Rows, read: ReadRange, sources: tuple[_Source, ...], most: int) -> Generator[tuple[Any, ...]]:
+    """Yield the key of each pair in the requested order, and its event or 0 if the sources are
+    two. In the order of keys SQLite merges them, and reads no more than is consumed."""
     bounds = [(sql, bound) for name, sql in _BOUNDS if (bound := getattr(read, name))]
     more = "".join(f" AND {sql}" for sql, _ in bounds)
     parts, given = list[str](), list[SqlValue]()
@@ -116,33 +146,43 @@ def _listed(rows: Rows, read: ReadRange, sources: tuple[_Source, ...], most: int
     if first and len(sources) > 1:
         sql, first = f"SELECT key, revision, place FROM ({sql})", "first"  # noqa: S608
     order = f"{first} {down}, {in_order}" if first else f"{in_order} {down}"
-    return rows.look(f"{sql} ORDER BY {order} LIMIT ? OFFSET ?", (*given, most, read.skip))
+    rows.flush()
+    return rows.kv.iterate(f"{sql} ORDER BY {order} LIMIT ? OFFSET ?", (*given, most, read.skip))
 
 
-def _sources(rows: Rows, read: ReadRange, at: KeyHistoryRow) -> tuple[_Source, ...]:
+def _sources(rows: Rows, read: ReadRange, is_past: bool) -> tuple[_Source, ...]:
     """Return the tables with the keys as they were at the revision: unchanged ones are in `kv`,
     those that were changed or deleted later in `key_events`."""
     lease, of_lease = (" AND session <> '' AND session = ?", (read.lease,)) if read.lease else ("", ())
-    where, values, in_order = keys_within(rows, read.key, read.end, rows.kv)
-    if not read.revision or read.revision == at.revision:
+    if not is_past:
+        if read.by != "key" or any(getattr(read, name) for name, _ in _BOUNDS):
+            where, values, in_order = keys_within(rows, read.key, read.end, rows.kv)
+        else:
+            where, values, in_order = keys_by_index(rows, read.key, read.end)
         return (_Source("kv", f"{where}{lease}", (*values, *of_lease), in_order),)
-    later = rows.look(f"SELECT 1 FROM key_events WHERE revision > ? LIMIT {_FEW_EVENTS}", (read.revision,))  # noqa: S608
-    # With the index by key, SQLite would read the whole history of these keys.
-    column = "+key" if len(later) < _FEW_EVENTS else "key"
-    past, bounds, in_bytes = keys_within(rows, read.key, read.end, column=column)
-    past, bounds = f"{past} AND revision > ?", (*bounds, read.revision)
-    odd = f"SELECT 1 FROM key_events WHERE {past} AND {HAS_BYTES} LIMIT 1"  # noqa: S608
-    if in_order == "key" and rows.feature_level >= 7 and rows.look(odd, bounds):
-        where, values, in_order = keys_within(rows, read.key, read.end)
+    where, values, in_order = keys_by_index(rows, read.key, read.end)
+    later = _later_events(rows, read)
     return (
         _Source("kv", f"{where}{lease} AND modify_index <= ?", (*values, *of_lease, read.revision), in_order),
         _Source(
             "key_events",
-            f"{past}{lease} AND modify_index <= ? AND create_index > 0",
-            (*bounds, *of_lease, read.revision),
-            column if in_order == "key" else in_bytes,
+            f"{later.where}{lease} AND modify_index <= ? AND create_index > 0",
+            (*later.values, *of_lease, read.revision),
+            later.order,
         ),
     )
+
+
+def _later_events(rows: Rows, read: ReadRange) -> Keys:
+    """Return SQL for the events of the range after the revision of `read`."""
+    if read.end is None:
+        return Keys("key = ? AND revision > ?", (read.key, read.revision), "key")
+    if rows.look("SELECT 1 FROM key_events WHERE revision > ? LIMIT 1 OFFSET ?", (read.revision, _FEW_EVENTS)):
+        where, values, order = keys_by_index(rows, read.key, read.end)
+        return Keys(f"{where} AND +revision > ?", (*values, read.revision), order)
+    # With an index by key, SQLite would read the whole history of these keys.
+    where, values, order = keys_within(rows, read.key, read.end, column="+key")
+    return Keys(f"{where} AND revision > ?", (*values, read.revision), order)
 
 
 # --- events -------------------------------------------------------------------------------------------------------------
@@ -218,7 +258,7 @@ def _before(rows: Rows, revision: Index, place: int) -> KvPair:
 
 def _changed_before(rows: Rows, query: ListKvEvents, begins: Index) -> Index:
     """Return the last revision before `begins` that may have changed the range."""
-    where, bounds, _ = keys_within(rows, query.key, query.end)
+    where, bounds, _ = keys_by_index(rows, query.key, query.end)
     tail = f"WHERE {where} AND modify_index < ?"
     alive, gone = (table.scalar("max(modify_index)", tail, (*bounds, begins)) for table in (rows.kv, rows.key_events))
     where, bounds, _ = keys_within(rows, query.key, query.end, column="name")
