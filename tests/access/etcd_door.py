@@ -14,7 +14,7 @@ from tests.agent.etcd.served import Etcd
 
 NOTE = """Here management has made the user `ann`, the lease 7 and the leader of `other/e`. A user has the rights of his roles.
 
-- **What one call may cost all others.** A message has 2 MiB and an answer 64 MiB at most, and a connection 10,000 calls at
+- **What one call may cost all others.** A request has 2 MiB and a response 2 GiB at most, and a connection 10,000 calls at
   once. What was sent in part, or is not read by its client, shares 256 MiB, of which one token gets three quarters.
   Passwords are looked at one by one, each user's in its turn.
 - **What is left of a call whose client goes away.** A write that was sent takes effect. `Lock` and `Campaign` take their
@@ -24,6 +24,7 @@ KEY, LEASE = {"key": b"other/a"}, {"ID": 7}
 LEADER = {"leader": {"name": b"other/e", "key": b"other/e/7", "lease": 7, "rev": 28}}
 REQUESTS: dict[str, dict[str, Any]] = {
     "Range": KEY,
+    "RangeStream": KEY,
     "Put": KEY,
     "DeleteRange": KEY,
     "Txn": {"success": [{"request_put": KEY}]},

@@ -20,7 +20,7 @@ from coordd_agent.http.audit import failed
 READING = frozenset(
     f"{service}/{name}"
     for service, names in {
-        "etcdserverpb.KV": "Range",
+        "etcdserverpb.KV": "Range RangeStream",
         "etcdserverpb.Watch": "Watch",
         "etcdserverpb.Lease": "LeaseTimeToLive LeaseLeases",
         "v3electionpb.Election": "Leader Observe",

@@ -1,18 +1,17 @@
 """etcd's KV service: ranges, puts, deletions, transactions and compaction.
 
-The cluster executes each request as one operation (`coordd/messages/keyspace.py`). A large range
-comes in several portions, which are all read at the same revision and put together here (`_whole`).
+The cluster executes each request as one operation (`coordd/messages/keyspace.py`). A large range is
+read in pages (`ranges.py`), and sent in chunks (`chunks.py`) unless it must be sorted or is part of
+a transaction.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Sequence
 from itertools import chain
-from operator import attrgetter
-from typing import Literal, NamedTuple, TypeAlias
+from typing import Literal, TypeAlias
 
 from msgspec.structs import replace
 
 from coordd.client.request_types import expect
-from coordd.messages.client import Consistency
 from coordd.messages.key_bytes import ByteRange, byte_range
 from coordd.messages.keyspace import (
     MOST_OPERATIONS,
@@ -24,7 +23,6 @@ from coordd.messages.keyspace import (
     Deleted,
     DeleteRange,
     KvOutcome,
-    KvPair,
     Operation,
     OperationResult,
     Put,
@@ -34,17 +32,17 @@ from coordd.messages.keyspace import (
 )
 from coordd.types import Index
 from coordd_agent.etcd.caller import Caller
+from coordd_agent.etcd.chunks import Chunk, messages
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.connection.wire import Message
-from coordd_agent.etcd.errors import EXHAUSTED, INVALID, EtcdError
-from coordd_agent.etcd.keys import key_of, key_value, range_of, rest_of, session_of
+from coordd_agent.etcd.errors import EXHAUSTED, INTERNAL, INVALID, UNIMPLEMENTED, EtcdError
+from coordd_agent.etcd.keys import key_of, key_value, range_of, session_of
 from coordd_agent.etcd.method import Method
 from coordd_agent.etcd.protocol import value_of
+from coordd_agent.etcd.ranges import Cursor, Order, collect, open_range
 
 Operator: TypeAlias = Literal["=", "!=", ">", "<"]
 
-MAX_ANSWER_BYTES = 64 * 1024 * 1024
-"""Largest answer that is put together from several portions."""
 MOST_PARTS = 2048
 """Most operations, comparisons and inner transactions in a transaction. The cluster allows 1,024
 operations and comparisons, and does not count the inner transactions themselves."""
@@ -56,7 +54,6 @@ _LESS_THAN_ALL: dict[Operator, Operator] = {">": "<", "!=": "!=", "=": "=", "<":
 """Operators for comparisons with a negative number, which the cluster does not know. The greatest
 number takes its place, with the opposite operator."""
 _DESCEND = value_of("SortOrder", "DESCEND")
-_NAMES = {"create": "create_index", "modify": "modify_index"}
 _TARGETS: tuple[Attribute, ...] = ("key", "version", "create", "modify", "value")
 _COMPARED = ("version", "create_revision", "mod_revision", "value", "lease")
 _ATTRIBUTES: tuple[Literal["version", "create", "modify", "value", "lease"], ...] = (
@@ -69,9 +66,43 @@ _ATTRIBUTES: tuple[Literal["version", "create", "modify", "value", "lease"], ...
 _OPERATORS: tuple[Operator, ...] = ("=", ">", "<", "!=")
 
 
-async def _range(caller: Caller, request: Message) -> Message:
-    consistency: Consistency = "stale" if request.serializable else "default"
-    return await _answer(caller, *await read_whole(caller, _read(request), consistency, _order(request)))
+async def _range(caller: Caller, request: Message) -> Message | Chunk:
+    chunk = await _first_chunk(caller, request)
+    return chunk.message if chunk.read_next is None else chunk
+
+
+async def _range_stream(caller: Caller, requests: AsyncIterator[Message]) -> AsyncIterator[Message]:
+    request = await anext(requests, None)
+    if request is None:
+        raise EtcdError(INTERNAL, "the request has no message")
+    read = _read(request)
+    if request.sort_order and (read.descending or request.sort_target):
+        raise EtcdError(UNIMPLEMENTED, "RangeStream does not support custom sort orders")
+    if _has_revision_filter(request):
+        raise EtcdError(UNIMPLEMENTED, "RangeStream does not support revision filters")
+    try:
+        async for response in messages(await _first_chunk(caller, request)):
+            yield wire.RangeStreamResponse(range_response=response)
+    finally:
+        caller.held.leave(caller.held.count)
+    await caller.note(request)
+
+
+async def _first_chunk(caller: Caller, request: Message) -> Chunk:
+    """Start to read a range. The last chunk has the header, `more` and `count`."""
+    read, order = _read(request), _order(request)
+    cursor, first, revision = await open_range(caller, read, "stale" if request.serializable else "default")
+    if order is not None or read.by != "key":
+        first = await collect(cursor, first, order)
+    header, count = await caller.header(revision), first.count
+
+    def convert(page: Range) -> Message:
+        kvs = map(key_value, page.pairs)
+        if page.cut:
+            return wire.RangeResponse(kvs=kvs)
+        return wire.RangeResponse(header=header, kvs=kvs, more=page.more, count=count)
+
+    return cursor.chunk(first, convert)
 
 
 async def _put(caller: Caller, request: Message) -> Message:
@@ -102,76 +133,6 @@ async def _compact(caller: Caller, request: Message) -> Message:
 # --- large answers ------------------------------------------------------------------------------------------------------
 
 
-class _Order(NamedTuple):
-    """An order in which the agent itself sorts keys."""
-
-    by: Attribute
-    descending: bool = False
-    limit: int = 0
-    keys_only: bool = False
-
-    def of(self, pairs: list[KvPair]) -> list[KvPair]:
-        """Sort the keys, and cut the list at the limit. Equal ones stay in the order of their
-        names."""
-        found = sorted(pairs, key=attrgetter(_NAMES.get(self.by, self.by)), reverse=self.descending)
-        return found[: self.limit or None]
-
-
-async def read_whole(
-    caller: Caller, read: ReadRange, consistency: Consistency = "default", order: _Order | None = None
-) -> tuple[Range, Index]:
-    """Return a whole range, and its revision. One answer of the cluster holds only some megabytes,
-    so there may be several reads. Raises: BusyError if all callers together use too much memory."""
-    outcome = await caller.look(read, consistency)
-    found = expect(outcome.result, Range)
-    return await _whole(caller, read, order, found, outcome.revision, consistency), outcome.revision
-
-
-async def _whole(
-    caller: Caller,
-    read: ReadRange,
-    order: _Order | None,
-    found: Range,
-    revision: Index,
-    consistency: Consistency = "default",
-) -> Range:
-    """Read the rest of a range. `found` is its first portion, which was read at `revision`."""
-    if order is None and not found.cut:
-        return found
-    read = replace(read, revision=read.revision or revision)
-    if found.cut and read.by != "key":  # the cluster would sort all of it again for each portion
-        order = _Order(read.by, read.descending, read.limit)
-        read = replace(read, by="key", descending=False, limit=0)
-        found = expect((await caller.look(read, consistency)).result, Range)
-    pairs, portion, seen = list(found.pairs), found, len(found.pairs)
-    while portion.cut:
-        caller.held.take(_size(portion.pairs))
-        if caller.held.count > MAX_ANSWER_BYTES:
-            raise EtcdError(
-                EXHAUSTED, f"coordd: the answer has more than {MAX_ANSWER_BYTES >> 20} MiB: ask with a limit"
-            )
-        rest = read
-        if portion.pairs:  # without any, other ranges of the transaction have used up the room in the answer
-            key, end = rest_of(read.key, read.end or "", portion.pairs[-1].key, descending=read.descending)
-            rest = replace(read, key=key, end=end, skip=1, limit=read.limit - seen if read.limit else 0)
-        portion = expect((await caller.look(rest, consistency)).result, Range)
-        pairs += portion.pairs
-        seen += len(portion.pairs)
-        if order is not None and order.limit:
-            pairs, before = order.of(pairs), pairs
-            caller.held.leave(_size(before) - _size(pairs))
-    if order is None:
-        return Range(tuple(pairs), found.count, portion.more)
-    shown = order.of(pairs)
-    if order.keys_only:
-        shown = [replace(pair, value=b"") for pair in shown]
-    return Range(tuple(shown), found.count, seen > len(shown))
-
-
-def _size(pairs: Iterable[KvPair]) -> int:
-    return sum(len(pair.key) + len(pair.value) for pair in pairs)
-
-
 async def _whole_results(caller: Caller, request: Message, choice: Choice, outcome: KvOutcome) -> Chosen:
     """Return the results of a transaction, with all of its ranges. Raises: EtcdError if the
     transaction has changed the rest of one."""
@@ -188,7 +149,8 @@ async def _whole_results(caller: Caller, request: Message, choice: Choice, outco
                 if _changes(before, operation):
                     raise EtcdError(EXHAUSTED, "coordd: the transaction is done, but its answer is too large")
                 revision = min(outcome.revision, outcome.index - 1)
-        results[place] = await _whole(caller, operation, _order(asked.request_range), result, revision)
+        cursor = Cursor(caller, replace(operation, revision=operation.revision or revision))
+        results[place] = await collect(cursor, result, _order(asked.request_range))
     return _with_results(chosen, iter(results))
 
 
@@ -258,13 +220,13 @@ def _read(request: Message) -> ReadRange:
     )
 
 
-def _order(request: Message) -> _Order | None:
+def _order(request: Message) -> Order | None:
     """Return the order in which the agent must sort the result, or None if the cluster does it. For
     an order by value, the cluster would have to read all values at once."""
     by = _TARGETS[request.sort_target]
     if by != "value" and not _sorts_the_first(request):
         return None
-    return _Order(by, request.sort_order == _DESCEND, max(0, request.limit), request.keys_only)
+    return Order(by, request.sort_order == _DESCEND, max(0, request.limit), request.keys_only)
 
 
 def _sorts_the_first(request: Message) -> bool:
@@ -272,7 +234,11 @@ def _sorts_the_first(request: Message) -> bool:
     etcd takes the first keys up to the limit, and one more, and sorts these."""
     if not request.sort_target or request.sort_order or request.limit <= 0:
         return False
-    return not (
+    return not _has_revision_filter(request)
+
+
+def _has_revision_filter(request: Message) -> bool:
+    return bool(
         request.min_mod_revision
         or request.max_mod_revision
         or request.min_create_revision
@@ -372,6 +338,7 @@ def _response(result: OperationResult, revision: Index) -> Message:
 
 METHODS = (
     Method("etcdserverpb.KV/Range", "kv/range", "RangeRequest", _range),
+    Method("etcdserverpb.KV/RangeStream", "", "RangeRequest", _range_stream, is_stream=True),
     Method("etcdserverpb.KV/Put", "kv/put", "PutRequest", _put),
     Method("etcdserverpb.KV/DeleteRange", "kv/deleterange", "DeleteRangeRequest", _delete, seconds=DELETE_S),
     Method("etcdserverpb.KV/Txn", "kv/txn", "TxnRequest", _txn),

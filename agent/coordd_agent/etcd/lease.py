@@ -14,8 +14,8 @@ from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.connection.wire import Message
 from coordd_agent.etcd.errors import LEASE_NOT_FOUND, OUT_OF_RANGE, PRECONDITION, EtcdError
 from coordd_agent.etcd.keys import bytes_of, lease_of, session_of
-from coordd_agent.etcd.kv import read_whole
 from coordd_agent.etcd.method import Method
+from coordd_agent.etcd.ranges import collect, open_range
 
 SHORTEST_S, LONGEST_S = 2, 86_400
 """Limits of a TTL. A shorter one is lengthened, as in etcd, and a longer one is refused: a session
@@ -83,8 +83,8 @@ async def _time_to_live(caller: Caller, request: Message) -> Message:
         return wire.LeaseTimeToLiveResponse(header=await caller.header(), ID=request.ID, TTL=-1)
     keys = []
     if request.keys:
-        attached, _ = await read_whole(caller, ReadRange("", "", keys_only=True, lease=session))
-        keys = [bytes_of(pair.key) for pair in attached.pairs]
+        cursor, first, _ = await open_range(caller, ReadRange("", "", keys_only=True, lease=session))
+        keys = [bytes_of(pair.key) for pair in (await collect(cursor, first)).pairs]
     return wire.LeaseTimeToLiveResponse(
         header=await caller.header(), ID=request.ID, TTL=left_s, grantedTTL=found[0].ttl_ms // 1000, keys=keys
     )

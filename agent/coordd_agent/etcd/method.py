@@ -5,19 +5,20 @@ and the JSON gateway call it.
 
     METHODS = (Method("etcdserverpb.KV/Put", "kv/put", "PutRequest", _put),)
 
-The function gets the caller and the request, and returns the response. A streaming method gets an
-iterator of requests, and yields responses. Both raise `EtcdError`, or pass on `CoorddError` from
-the cluster.
+The function gets the caller and the request, and returns the response, or the first `Chunk` of a
+large one. A streaming method gets an iterator of requests, and yields responses. Both raise
+`EtcdError`, or pass on `CoorddError` from the cluster.
 """
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, NamedTuple
 
 from coordd_agent.etcd.caller import REQUEST_S, Caller
+from coordd_agent.etcd.chunks import Chunk
 from coordd_agent.etcd.connection.wire import Message
 from coordd_agent.etcd.errors import UNKNOWN, EtcdError
 
-Unary = Callable[[Caller, Message], Awaitable[Message]]
+Unary = Callable[[Caller, Message], Awaitable[Message | Chunk]]
 Streaming = Callable[[Caller, AsyncIterator[Message]], AsyncIterator[Message]]
 
 
@@ -38,11 +39,11 @@ class Method(NamedTuple):
     errors_are_unknown: bool = False
     """Whether all errors have the code 2 (`UNKNOWN`), as they do in etcd for some methods."""
 
-    async def answer(self, caller: Caller, request: Message) -> Message:
+    async def answer(self, caller: Caller, request: Message) -> Message | Chunk:
         """Call a method that is no stream, and write it to the audit log. Raises: EtcdError."""
         try:
             await caller.demand_admission()
-            response: Message = await self.run(caller, request)
+            response: Message | Chunk = await self.run(caller, request)
         except Exception as error:
             raise await self.failure(caller, error, request) from error
         finally:

@@ -25,6 +25,7 @@ from coordd.types import Configuration, Member
 from coordd_agent.access.authorizers import Authorizers
 from coordd_agent.cluster.subscriptions import Subscriptions
 from coordd_agent.etcd.caller import Backend, Caller
+from coordd_agent.etcd.chunks import Chunk, messages
 from coordd_agent.etcd.connection.server import METHODS
 from coordd_agent.etcd.connection.wire import Message, message_class
 from coordd_agent.requests.routing import Requests
@@ -71,6 +72,16 @@ async def _alone(request: Message) -> AsyncIterator[Message]:
     yield request
 
 
+async def merged(response: Message | Chunk) -> Message:
+    """Return a response as one message, as its client receives it."""
+    if type(response) is not Chunk:
+        return response
+    whole = type(response.message)()
+    async for message in messages(response):
+        whole.MergeFrom(message)
+    return whole
+
+
 class Etcd:
     """An agent of a cluster with one server."""
 
@@ -93,7 +104,7 @@ class Etcd:
         method = _METHODS[name]
         caller, request = Caller(self.cluster, token), message_class(method.request)(**fields)
         if not method.is_stream:
-            return await method.answer(caller, request)
+            return await merged(await method.answer(caller, request))
         try:
             async with aclosing(method.run(caller, _alone(request))) as responses:
                 return await anext(responses)

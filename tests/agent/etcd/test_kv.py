@@ -13,6 +13,7 @@ from coordd_agent.etcd import kv
 from coordd_agent.etcd.caller import Backend, Caller
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.errors import EXHAUSTED, EtcdError
+from tests.agent.etcd.served import merged
 from tests.agent.etcd.test_grpc import NoAuthorizers
 from tests.state.world import World
 
@@ -47,12 +48,14 @@ class _Large(Caller):
         return wire.ResponseHeader()
 
 
-def test_large_ranges_share_a_bound_of_memory_until_they_are_answered() -> None:
+def test_sorted_ranges_share_a_bound_of_memory_until_they_are_answered() -> None:
     cluster = Backend(cast(Any, None), cast(Any, NoAuthorizers()))
     (method,) = (one for one in kv.METHODS if one.name.endswith("/Range"))
 
+    request = wire.RangeRequest(key=b"a", range_end=b"c", sort_order=1, sort_target=4)
+
     def read() -> Any:
-        return asyncio.run(method.answer(_Large(cluster, "t"), wire.RangeRequest(key=b"a", range_end=b"c")))
+        return asyncio.run(method.answer(_Large(cluster, "t"), request))
 
     cluster.memory = Places(2000, "bytes")
     for _ in range(3):
@@ -89,7 +92,7 @@ def ask_stored(world: World, name: str, request: wire.Message) -> Any:
     answers = []
 
     async def ask() -> None:
-        answers.append(await method.answer(_Stored(world), request))
+        answers.append(await merged(await method.answer(_Stored(world), request)))
 
     asyncio.run(ask())
     return answers[0]

@@ -7,13 +7,16 @@ from http import HTTPStatus
 
 import msgspec
 
+from coordd.places import Held
 from coordd_agent.etcd.caller import Backend, Caller
+from coordd_agent.etcd.chunks import Chunk, messages
 from coordd_agent.etcd.connection.grpc import MAX_MESSAGE_BYTES, admit, too_large
-from coordd_agent.etcd.connection.json_form import JsonFormError, read_all, read_one, to_json, to_json_in_turns
+from coordd_agent.etcd.connection.json_form import Json, JsonFormError, read_all, read_one, to_json, to_json_in_turns
 from coordd_agent.etcd.connection.wire import Message
 from coordd_agent.etcd.errors import INVALID, UNKNOWN, EtcdError, http_status
 from coordd_agent.etcd.members import CLUSTER_VERSION, VERSION
 from coordd_agent.etcd.method import Method
+from coordd_agent.etcd.protocol import fields_of
 from coordd_agent.http.connection.browsers import Browsers
 from coordd_agent.http.connection.incoming import Incoming
 from coordd_agent.http.connection.reply import Reply, plain
@@ -67,7 +70,10 @@ class JsonGateway:
             request = read_one(method.request, incoming.body)
             if (size := request.ByteSize()) > MAX_MESSAGE_BYTES:
                 raise too_large(size)
-            return _shown(await to_json_in_turns(await method.answer(caller, request)))
+            response = await method.answer(caller, request)
+            if isinstance(response, Chunk):
+                return Reply(200, _chunked(response, caller.held), dict(_JSON))
+            return _shown(await to_json_in_turns(response))
         except JsonFormError as error:
             return _failed(EtcdError(INVALID, str(error)))
         except Exception as error:
@@ -83,6 +89,25 @@ class JsonGateway:
         except Exception as error:
             return _failed(await method.failure(caller, error))
         return Reply(200, _lines(method, caller, first, responses), dict(_JSON))
+
+
+async def _chunked(first: Chunk, held: Held) -> AsyncGenerator[bytes]:
+    """Yield the JSON object of a chunked response, with its list of keys first. After an error the
+    body stays incomplete."""
+    name = next(field.name for field in fields_of(first.message.DESCRIPTOR.name) if field.is_list)
+    yield b'{"%s":[' % name.encode()
+    separator, fields = b"", dict[str, Json]()
+    async for message in messages(first):
+        fields = await to_json_in_turns(message)
+        if pairs := fields.pop(name, None):
+            pairs = separator + msgspec.json.encode(pairs)[1:-1]
+            separator = b","
+            held.take(len(pairs))
+            try:
+                yield pairs
+            finally:
+                held.leave(len(pairs))
+    yield b"]," + msgspec.json.encode(fields)[1:]
 
 
 async def _each(requests: Iterator[Message]) -> AsyncIterator[Message]:

@@ -12,6 +12,7 @@ from google.protobuf.message import DecodeError
 
 from coordd.errors import BusyError
 from coordd_agent.etcd.caller import Backend, Caller
+from coordd_agent.etcd.chunks import Chunk, encode
 from coordd_agent.etcd.connection.stream import WHOLE_S, Receiver, Stream, head, header
 from coordd_agent.etcd.connection.web import Exchange
 from coordd_agent.etcd.connection.wire import Message, message_class
@@ -27,6 +28,7 @@ STREAM_BYTES = 8 * 1024
 """Memory that is counted for each streaming call."""
 MOST_WAITING = 16
 """Unread requests of one stream after which the client may send no more."""
+_SLICE_BYTES = 256 * 1024
 
 
 _HEAD = head(200) + header(b"content-type", b"application/grpc")
@@ -174,9 +176,19 @@ class GrpcCall:
             caller = self._caller(method)
             await admit(caller, method)
             request = _decoded(method.request, self._messages.popleft())
-            reply = _framed((await method.answer(caller, request)).SerializeToString())
-            self._task, self._ended = None, True
-            self._stream.reply(_HEAD, reply, _OK)
+            response = await method.answer(caller, request)
+            if isinstance(response, Chunk):
+                async with aclosing(encode(response, self._held, self._cluster.memory)) as pieces:
+                    async for piece in pieces:
+                        await self._send_slices(piece)
+            elif len(reply := _framed(response.SerializeToString())) <= MAX_MESSAGE_BYTES:
+                self._task, self._ended = None, True
+                self._stream.reply(_HEAD, reply, _OK)
+                return
+            else:
+                del response
+                await self._send_message(reply)
+            self._end(None)
         except Exception as error:
             self._end(status_of(error))
 
@@ -188,7 +200,7 @@ class GrpcCall:
             async with aclosing(method.run(caller, self._requests(method.request))) as responses:
                 async for response in responses:
                     try:
-                        self._send(response.SerializeToString())
+                        await self._send_message(_framed(response.SerializeToString()))
                     except BusyError as error:  # clients resume a stream after UNAVAILABLE only
                         self._end(EtcdError(UNAVAILABLE, status_of(error).text))
                         return
@@ -198,9 +210,27 @@ class GrpcCall:
         else:
             self._end(None)
 
-    def _send(self, message: bytes) -> None:
-        """Send a message, after the headers if it is the first. Raises: BusyError."""
-        self._stream.send(_framed(message), b"" if self._begun else _HEAD)
+    async def _send_message(self, framed: bytes) -> None:
+        """Send a message of any size. A large one counts as at most half of the memory quota, so
+        that it can always be sent eventually. Raises: BusyError."""
+        if len(framed) <= MAX_MESSAGE_BYTES:
+            self._send(framed)
+            return
+        counted = min(len(framed), self._cluster.memory.most // 2)
+        self._held.take(counted)
+        await self._send_slices(framed)
+        self._held.leave(counted)
+
+    async def _send_slices(self, data: bytes) -> None:
+        """Send a part of a message as fast as the client reads it. Raises: BusyError."""
+        for start in range(0, len(data), _SLICE_BYTES):
+            self._send(data[start : start + _SLICE_BYTES])
+            await asyncio.sleep(0)
+            await self._stream.sent()
+
+    def _send(self, data: bytes) -> None:
+        """Send data, after the headers if it is the first. Raises: BusyError."""
+        self._stream.send(data, b"" if self._begun else _HEAD)
         self._begun = True
 
     def _end(self, error: EtcdError | None) -> None:

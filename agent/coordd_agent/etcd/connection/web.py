@@ -64,12 +64,13 @@ class Exchange:
             return
         try:
             await self._send(reply)
-        except BusyError as error:
+        except Exception as error:
+            fault = answerable(error)
             if self._begun:
                 self._task = None
                 self._stream.break_off()
                 return
-            await self._send(plain(503, error.text))
+            await self._send(plain(503, str(fault)))
         self._task = None
         self._stream.end_data()
 
