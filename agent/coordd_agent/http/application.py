@@ -29,7 +29,7 @@ from coordd.errors import BusyError, CoorddError, NoPathError, invariant
 from coordd.messages.client import Read as ReadBody
 from coordd.messages.client import ReadResult, ReplyBody
 from coordd_agent.faults import FAULTS
-from coordd_agent.http import filtering
+from coordd_agent.http import filtering, tenancy
 from coordd_agent.http.caller import Caller
 from coordd_agent.http.connection import reply
 from coordd_agent.http.connection.browsers import Browsers
@@ -69,27 +69,6 @@ _FAULTS_WITHOUT_INDEX = tuple(
     )
 )
 """Beginnings of paths whose failed reads lack the headers of a read, as in Consul."""
-_IN_NAMESPACES = tuple(
-    f"/v1/{one}"
-    for one in (
-        "acl/",
-        "agent/check",
-        "agent/health/",
-        "agent/service",
-        "catalog/connect/",
-        "catalog/deregister",
-        "catalog/gateway-services/",
-        "catalog/node-services/",
-        "catalog/node/",
-        "catalog/register",
-        "catalog/service",
-        "health/",
-        "kv/",
-        "session/",
-    )
-)
-"""Beginnings of paths whose data Consul Enterprise keeps in namespaces. A request that names one is
-refused, because it would reach other data than it means."""
 
 
 class Application:
@@ -150,7 +129,12 @@ class Application:
         """Return all that the reply to a read depends on, besides the cluster's state."""
         given = incoming.headers.get
         token = given("x-consul-token") or given("authorization") or self._default_token()
-        about = given("accept-encoding"), given("cache-control"), given("x-consul-namespace")
+        about = (
+            given("accept-encoding"),
+            given("cache-control"),
+            given("x-consul-namespace"),
+            given("x-consul-partition"),
+        )
         return incoming.path, incoming.query, token, *about
 
     def _place(self, incoming: Incoming) -> tuple[str, Route | None]:
@@ -232,8 +216,8 @@ class Application:
                 caller.options = read_options(parameters, headers.get("cache-control", ""))
             whose = caller.token, caller, agent
             request = Request(endpoint.method, path, arguments, parameters, headers, incoming.body, *whose, moved)
-            if parameters or "x-consul-namespace" in headers:
-                _refuse_namespace(request, endpoint)
+            if parameters or "x-consul-namespace" in headers or "x-consul-partition" in headers:
+                tenancy.check_request(endpoint.path, parameters, headers)
             if endpoint.path.startswith(_ABOUT_TOKENS) and not agent.acl_enabled:
                 raise HttpError(401, "ACL support disabled")
             if endpoint.access.resource:
@@ -368,13 +352,6 @@ def _woken_key(request: Request) -> Hashable:
     """Return all that the reply to a blocking read depends on besides the result: not `index` and `wait`."""
     parameters = tuple((name, *values) for name, values in request.parameters.items() if name not in ("index", "wait"))
     return request.path, parameters, request.token, request.headers.get("accept-encoding")
-
-
-def _refuse_namespace(request: Request, endpoint: Endpoint) -> None:
-    named = 'header: "X-Consul-Namespace"' if request.headers.get("x-consul-namespace") else ""
-    named = named or ('query parameter: "ns"' if request.first("ns") else "")
-    if named and endpoint.path.startswith(_IN_NAMESPACES):
-        raise HttpError(400, f"Bad request: Invalid {named} - Namespaces are a Consul Enterprise feature")
 
 
 def _is_simple(outcome: Read, caller: Caller) -> bool:

@@ -33,6 +33,7 @@ import msgspec
 from coordd.access.authorizer import Authorizer
 from coordd.messages.command import Command, Done, LockGrant
 from coordd.messages.query import Query
+from coordd_agent.http import tenancy
 from coordd_agent.http.errors import HttpError
 from coordd_agent.services.consul_json import JsonError, decode
 
@@ -135,9 +136,11 @@ class Request(msgspec.Struct, frozen=True):
         """Return the JSON body in this shape. Raises: HttpError, whose text begins with
         `complaint`."""
         try:
-            return decode(self.body, shape, strict=strict, aliases=aliases)
+            body = decode(self.body, shape, strict=strict, aliases=aliases)
         except JsonError as error:
             raise HttpError(400, f"{complaint}: {error}") from error
+        tenancy.check_body(body)
+        return body
 
     async def at(self, datacenter: str) -> "Request":
         """Return the same request to the datacenter that its body names, or to this one for "".

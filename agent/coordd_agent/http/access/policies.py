@@ -60,7 +60,8 @@ def _policy_by_id(request: Request) -> Read[AclPolicy]:
 
 
 def _policy_by_name(request: Request) -> Read[AclPolicy]:
-    if not (name := request.arguments["name"]):
+    # Consul's Go client escapes the name twice.
+    if not (name := request.arguments["name"].replace("%2F", "/").replace("%2f", "/")):
         raise HttpError(400, "Bad request: Missing policy Name")
     return Read(ListPolicies(), lambda found: _one_policy(built_in(name.lower()) or named(found.policies, name)))
 

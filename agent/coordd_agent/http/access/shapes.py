@@ -102,5 +102,7 @@ class AclToken(Document):
 class GivenToken(AclToken):
     """A token as a client sends it."""
 
+    name: str = ""
+    """Sent by clients for versions after Consul 1.21, and not stored."""
     expiration_ttl: Duration = msgspec.field(name="ExpirationTTL", default=0)
     expiration_time: datetime | None = None  # type: ignore[assignment]  # a text elsewhere, which has nanoseconds

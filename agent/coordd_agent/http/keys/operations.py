@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from coordd.messages.command import Deregister, Expect, KvDelete, KvDeleteTree, KvPut, Look, Register, Step, Thing
+from coordd_agent.http import tenancy
 from coordd_agent.http.errors import HttpError
 from coordd_agent.http.services.registration import Check, Service, check_definition, described_service, uuid_fault
 from coordd_agent.services.consul_fields import GivenNode, read_node
@@ -76,7 +77,9 @@ class Operation(NamedTuple):
 
 
 def operation(given: TxnOp) -> Operation:
-    """Translate an operation. Raises: JsonError for a value that is not base64."""
+    """Translate an operation. Raises: JsonError for a value that is not base64, HttpError for another
+    partition."""
+    tenancy.check_body(given)
     try:
         if given.kv is not None:
             return _of_kv(given.kv)
