@@ -12,9 +12,11 @@ from coordd.messages import query as q
 from coordd.messages.command import ServiceDefinition
 from coordd.messages.query import CheckInfo, HealthEntry, KvPair, NodeInfo, Query
 from coordd.messages.results import status_of
+from coordd.services.server_instances import SERVERS
 from coordd_cli.consul.go_template import TemplateError
 from coordd_cli.consul.go_values import Record, Texts, to_text
 from coordd_cli.watching.elsewhere import AnyQuery, DistantQuery
+from coordd_cli.watching.topology import JoinedDatacenters, ServerInstances
 
 Ask = Callable[[AnyQuery], Any]
 """Returns the answer to a query, or None if it has not arrived yet."""
@@ -67,12 +69,23 @@ class _Cluster:
     def _datacenter(self) -> str:
         return self._about_agent("datacenter")
 
-    def _ask_in(self, datacenter: str | None, query: Query) -> Any:
-        is_here = not datacenter or datacenter.lower() == self._datacenter.lower()
-        return self._ask(query if is_here else DistantQuery(datacenter or "", query))
+    def _remote(self, datacenter: str | None) -> str:
+        """Return the name of a remote datacenter, or "" for the local one."""
+        return datacenter if datacenter and datacenter.lower() != self._datacenter.lower() else ""
 
-    def datacenters(self, *_: bool) -> list[str]:
-        return [self._datacenter]
+    def _ask_in(self, datacenter: str | None, query: Query) -> Any:
+        remote = self._remote(datacenter)
+        return self._ask(DistantQuery(remote, query) if remote else query)
+
+    def _servers(self, datacenter: str | None) -> tuple[HealthEntry, ...]:
+        """Return the instances of the service `consul`, which are not in the catalog."""
+        answer = self._ask(ServerInstances(self._remote(datacenter)))
+        return answer.entries if answer else ()
+
+    def datacenters(self, ignore_failing: bool = False) -> list[str]:
+        answer = self._ask(JoinedDatacenters())
+        joined = (info.name for info in (answer.joined if answer else ()) if info.up or not ignore_failing)
+        return sorted((self._datacenter, *joined))
 
     def service(self, name: str, *states: str) -> list[Record]:
         """Return the instances of `[TAG.]NAME[@DATACENTER][~NEAR][|STATES]`. Without states, these
@@ -87,18 +100,19 @@ class _Cluster:
             if state not in _STATES:
                 raise ValueError(f"{state!r} is no state of a service: there are {', '.join(_STATES)}")
         answer = self._ask_in(found["datacenter"], q.ServiceHealth(found["name"]))
-        instances = [
-            _instance(one)
-            for one in (answer.entries if answer else ())
-            if not found["tag"] or found["tag"] in one.service.service.tags
-        ]
+        entries = answer.entries if answer else ()
+        if not entries and found["name"].lower() == SERVERS:
+            entries = self._servers(found["datacenter"])
+        instances = [_instance(one) for one in entries if not found["tag"] or found["tag"] in one.service.service.tags]
         fitting = [one for one in instances if "any" in wanted or one["Status"] in (wanted or ("passing",))]
         return sorted(fitting, key=lambda one: (one["Node"], one["ID"]))
 
     def services(self, place: str = "", *_: str) -> list[Record]:
         """Return the names of all services, with `@DATACENTER` those of another one."""
-        answer = self._ask_in(_place(place)[1], q.ListServices())
-        return [Record(Name=name, Tags=sorted(tags)) for name, tags in sorted(answer.services if answer else ())]
+        datacenter = _place(place)[1]
+        answer = self._ask_in(datacenter, q.ListServices())
+        services = ({SERVERS: ()} if self._servers(datacenter) else {}) | dict(answer.services if answer else ())
+        return [Record(Name=name, Tags=sorted(tags)) for name, tags in sorted(services.items())]
 
     def _pair(self, key: str) -> Any:
         path, datacenter = _place(key)
@@ -136,8 +150,10 @@ class _Cluster:
 
     def nodes(self, place: str = "", *_: str) -> list[Record]:
         """Return all nodes, with `@DATACENTER[~NEAR]` those of another datacenter."""
-        answer = self._ask_in(_place(place.partition("~")[0])[1], q.ListNodes())
-        return sorted(map(self._node, answer.nodes if answer else ()), key=lambda one: str(one["Node"]))
+        datacenter = _place(place.partition("~")[0])[1]
+        answer = self._ask_in(datacenter, q.ListNodes())
+        nodes = sorted(answer.nodes if answer else (), key=lambda node: node.node)
+        return [self._node(node, datacenter) for node in nodes]
 
     def node(self, name: str = "") -> Record | None:
         """Return a node with its services. Without a name it is the agent's node."""
@@ -146,14 +162,16 @@ class _Cluster:
         if not answer or not answer.entries:
             return None
         entry = answer.entries[0]
-        services = sorted((one.service for one in entry.services), key=lambda one: (one.name, one.id))
-        return Record(Node=self._node(entry.node), Services=[_service_of_node(one) for one in services])
+        servers = (server.service for server in self._servers(datacenter) if server.node.node == entry.node.node)
+        services = sorted((one.service for one in (*entry.services, *servers)), key=lambda one: (one.name, one.id))
+        return Record(Node=self._node(entry.node, datacenter), Services=[_service_of_node(one) for one in services])
 
-    def _node(self, node: NodeInfo) -> Record:
+    def _node(self, node: NodeInfo, datacenter: str) -> Record:
         return Record(
             ID=node.node_id,
             Node=node.node,
             Address=node.address,
+            Datacenter=self._remote(datacenter) or self._datacenter,
             TaggedAddresses=Texts(node.tagged_addresses),
             Meta=Texts(node.meta),
         )

@@ -10,6 +10,7 @@ from coordd.errors import CoorddError
 from coordd.messages.client import ReadResult, View
 from coordd.messages.query import Query
 from coordd.types import Index
+from coordd_cli.watching.topology import TopologyQuery
 
 _WAIT_SECONDS = 50.0
 
@@ -19,7 +20,7 @@ class DistantQuery(NamedTuple):
     query: Query
 
 
-AnyQuery: TypeAlias = Query | DistantQuery
+AnyQuery: TypeAlias = Query | DistantQuery | TopologyQuery
 
 
 def subscribe_there(

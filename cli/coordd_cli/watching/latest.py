@@ -26,6 +26,7 @@ from coordd.messages.client import View
 from coordd_cli.call import Call
 from coordd_cli.watching.changes import items_of
 from coordd_cli.watching.elsewhere import AnyQuery, DistantQuery, subscribe_there
+from coordd_cli.watching.topology import ServerInstances, TopologyQuery, poll
 
 if TYPE_CHECKING:
     from coordd.client.repeated_reads import RepeatedReads
@@ -77,16 +78,19 @@ class Latest:
                 self._views.pop(query, None)
                 self._outdated.discard(query)
         for query in wanted - self._subscribed.keys():
-            take = partial(self._take, query)
-            self._subscribed[query] = (
-                subscribe_there(self._client, query, take)
-                if isinstance(query, DistantQuery)
-                else self._client.subscribe(query, take)
-            )
+            self._subscribed[query] = self._subscribe(query)
+
+    def _subscribe(self, query: AnyQuery) -> "Subscribed | RepeatedReads":
+        take = partial(self._take, query)
+        if isinstance(query, TopologyQuery):
+            return poll(self._client, query, take)
+        if isinstance(query, DistantQuery):
+            return subscribe_there(self._client, query, take)
+        return self._client.subscribe(query, take)
 
     def _take(self, query: AnyQuery, view: View | CoorddError) -> None:
         with self._changed:
-            if isinstance(query, DistantQuery):
+            if isinstance(query, DistantQuery | ServerInstances):
                 if self._lasting and isinstance(view, NoPathError):
                     self._tell_of_path(query.datacenter)
                     return

@@ -25,11 +25,13 @@ from jinja2.loaders import split_template_path
 from coordd.errors import ConfigError, CoorddError
 from coordd.messages import query as q
 from coordd.messages.command import CheckStatus
-from coordd.messages.query import Query, QueryResult
+from coordd.messages.query import QueryResult
+from coordd.services.server_instances import SERVERS
 from coordd.settings.config import decode_text, read_bytes, read_text
 from coordd_cli.documents import Document
 from coordd_cli.watching.changes import items_of
 from coordd_cli.watching.elsewhere import AnyQuery
+from coordd_cli.watching.topology import ServerInstances
 
 Lookup = Callable[[AnyQuery], QueryResult | None]
 """Returns the result of a query, or None if it has not arrived yet."""
@@ -176,11 +178,10 @@ class _Functions:
         """Return the instances of a service that are passing. With `status="any"` all are returned."""
         if status not in _STATES:
             raise CoorddError(f"{status!r} is no state of a service: there are {', '.join(_STATES)}")
-        return [
-            one
-            for one in self._ask(q.ServiceHealth(name))
-            if tag in ("", *one["tags"]) and status in ("any", one["status"])
-        ]
+        instances = self._ask(q.ServiceHealth(name))
+        if not instances and name.lower() == SERVERS:
+            instances = self._ask(ServerInstances())
+        return [one for one in instances if tag in ("", *one["tags"]) and status in ("any", one["status"])]
 
     def services(self) -> list[Document]:
         return self._ask(q.ListServices())
@@ -214,6 +215,6 @@ class _Functions:
     def env(self, name: str, default: str = "") -> str:
         return os.environ.get(name, default)
 
-    def _ask(self, query: Query) -> list[Document]:
+    def _ask(self, query: AnyQuery) -> list[Document]:
         result = self._asked.ask(query)
         return [] if result is None else list(items_of(result).values())

@@ -1,0 +1,79 @@
+"""The servers and the joined datacenters, for templates. The cluster has no subscription for them,
+so they are polled."""
+
+import time
+import zlib
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, TypeAlias, TypeVar
+
+import msgspec
+
+from coordd.client import AnyClient, request_types
+from coordd.client.repeated_reads import RepeatedReads
+from coordd.errors import CoorddError
+from coordd.messages.client import ReadResult, ServerInfo, Servers, ServersRequest, View
+from coordd.messages.datacenter import DatacenterInfo, Datacenters, DatacentersRequest
+from coordd.messages.query import Catalog, Health, HealthEntry, NodeCatalog, Query, ServiceHealth
+from coordd.services.server_instances import SERVERS, server_entry
+from coordd.types import Index, server_name
+
+T = TypeVar("T")
+POLL_SECONDS = 10.0
+
+
+@dataclass(frozen=True)
+class ServerInstances:
+    """The servers as instances of the service `consul`. The result is `Health`, without entries
+    unless the token may read that service and the nodes."""
+
+    datacenter: str = ""
+    """A joined datacenter, or "" for the local one."""
+
+
+@dataclass(frozen=True)
+class JoinedDatacenters:
+    """The result is `Datacenters`."""
+
+
+TopologyQuery: TypeAlias = ServerInstances | JoinedDatacenters
+
+
+def poll(client: AnyClient, query: TopologyQuery, callback: Callable[[View | CoorddError], None]) -> RepeatedReads:
+    """Call `callback` with the first result and after each change, and with each NoPathError."""
+    return RepeatedReads(partial(_read, client, query), callback, survives_cuts=True)
+
+
+def _read(client: AnyClient, query: TopologyQuery, index: Index) -> ReadResult:
+    """Return the result with a checksum as its index, so that only a changed result is reported."""
+    if index:
+        time.sleep(POLL_SECONDS)
+    value: Any = _servers(client, query.datacenter) if isinstance(query, ServerInstances) else _datacenters(client)
+    return ReadResult(zlib.crc32(msgspec.msgpack.encode(value)) + 1, value)
+
+
+def _datacenters(client: AnyClient) -> Datacenters:
+    """Return the datacenters without their counters and round-trip times, which change all the time."""
+    reply = request_types.expect(client.ask(request_types.request(DatacentersRequest())), Datacenters)
+    joined = sorted(reply.joined, key=lambda info: info.name)
+    return msgspec.structs.replace(reply, joined=tuple(DatacenterInfo(i.name, i.cluster_id, i.up) for i in joined))
+
+
+def _servers(client: AnyClient, datacenter: str) -> Health:
+    def send(request: request_types.Ask[T]) -> T:
+        return client.ask(request_types.elsewhere(datacenter, request) if datacenter else request)
+
+    def read(query: Query) -> ReadResult:
+        return send(request_types.read(query, consistency="stale"))
+
+    def entry(server: ServerInfo) -> HealthEntry:
+        nodes = request_types.expect(read(NodeCatalog(server_name(server.id))).value, Catalog).entries
+        if not nodes:
+            return server_entry(server)
+        return server_entry(server, nodes[0].node, tuple(info for info in nodes[0].checks if not info.check.service_id))
+
+    if read(ServiceHealth(SERVERS)).filtered:
+        return Health(())
+    servers = request_types.expect(send(request_types.request(ServersRequest())), Servers).servers
+    return Health(tuple(map(entry, servers)))
