@@ -43,7 +43,7 @@ from coordd.messages.client import (
 from coordd.messages.command import Command, DestroySession, Transaction, command_decoder
 from coordd.messages.query import Query
 from coordd.server.requests.logins import login_command
-from coordd.state.access.scopes import discreet
+from coordd.state.access.scopes import narrowed
 from coordd.state.keys.transactions import visible
 from coordd.types import make_server_id
 from tests.state.backups.exported import export_of
@@ -133,6 +133,6 @@ class OneServer:
         meant = self.world.machine.known_ids(command)
         _, authorizer = self.demand(token, meant)
         if isinstance(meant, Transaction):
-            meant = msgspec.structs.replace(meant, steps=discreet(meant.steps, authorizer))
+            meant = narrowed(meant.steps, authorizer)
         result = self.run(meant, body.client, body.number, body.lowest)
-        return visible(result, authorizer)[0] if isinstance(meant, Transaction) else result
+        return visible(result, authorizer) if isinstance(meant, Transaction) else result

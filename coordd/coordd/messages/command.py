@@ -298,6 +298,9 @@ class Transaction(CommandOfLevel2, frozen=True, tag="tr"):
     """Apply all steps in order, or none of them. Result: `query.Transacted`."""
 
     steps: tuple[Step, ...]
+    readable: Annotated[tuple[tuple[str, str], ...] | None, since(11)] = None
+    """The only ranges of keys that a `Look` at a prefix reads, in order; None for all keys. The
+    leader sets this from the sender's token."""
 
 
 # --- the cluster -----------------------------------------------------------------------------------------------------

@@ -351,8 +351,9 @@ class Machine(LeaderQuestions):
         if isinstance(query, ServiceHealth) and (chooses := prepared_queries.choosing(self._rows, query)) is not None:
             return self._chosen(query, chooses, authorizer)
         value = queries.answer(self._rows, query, authorizer, accessor)
-        index = max(1, self.topic_index(self.topics(query)))
-        return QueryAnswer(index, value, queries.is_restricted(query, authorizer))
+        if queries.is_restricted(query, authorizer):  # the index of its topics would take a scan of hidden keys
+            return QueryAnswer(max(1, self.applied), value, True)
+        return QueryAnswer(max(1, self.topic_index(self.topics(query))), value, False)
 
     def _chosen(self, asked: ServiceHealth, chooses: PreparedQuery, authorizer: Authorizer) -> QueryAnswer:
         """Return the instances that a prepared query chooses, with the rights of the token that it

@@ -11,12 +11,12 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import lru_cache
 from typing import Literal, TypeAlias, TypeVar
 
-from coordd.access.authorizer import Authorizer
+from coordd.access.authorizer import Authorizer, Span
 from coordd.state.file.tables import SqlValue, Table
 from coordd.state.keys.schema import KvRow
 from coordd.state.rows import Rows
 from coordd.state.schema import CheckRow, LockRow, ServiceRow
-from coordd.state.topics import prefix_range
+from coordd.state.topics import key_range, prefix_range
 
 MOST_ROWS, MOST_KEYS = 1000, 8000
 MOST_BYTES = 1 << 20
@@ -31,6 +31,8 @@ _BETWEEN = "\0"
 
 Row = TypeVar("Row", CheckRow, ServiceRow)
 Named: TypeAlias = Literal["key", "lock"]
+CASE_SENSITIVE = frozenset(("key", "lock", "event"))
+"""Resources whose names are not folded to lower case."""
 
 
 def pairs(
@@ -74,10 +76,19 @@ def version(rows: Rows, prefix: str, authorizer: Authorizer) -> str:
 def readable(
     prefix: str, after: str, authorizer: Authorizer, part: tuple[str, str] | None = None, *, of: Named = "key"
 ) -> Iterator[tuple[str, tuple[str, ...]]]:
-    """Yield SQL conditions for the parts of a prefix that the token may read, in order. Its rights
-    can only change at names that its rules mention. So what it can't see costs no time."""
+    """Yield SQL conditions for the parts of a prefix that the token may read, in order."""
     column = "key" if of == "key" else "name"
-    _, (_, *ends) = prefix_range(column, prefix)
+    for low, high in readable_ranges(prefix, after, authorizer, part, of=of):
+        where, bounds = key_range(column, low, high)
+        yield f"WHERE {where}", bounds
+
+
+def readable_ranges(
+    prefix: str, after: str, authorizer: Authorizer, part: tuple[str, str] | None = None, *, of: str = "key"
+) -> Iterator[Span]:
+    """Yield the ranges within a prefix that the token may read, in order. Its permissions can only
+    change at names that its rules mention, so hidden rows cost no time."""
+    _, (_, *ends) = prefix_range("key", prefix)
     first, before = part or ("", "")
     low = max(prefix, first, after + _LEAST if after else "")
     end = min(filter(None, (before, *ends)), default=None)
@@ -87,20 +98,21 @@ def readable(
         following = names[at] if at < len(names) else None
         high = min(filter(None, (following, end)), default=None)
         if authorizer.allows(of, low, "read"):
-            below, bounds = ("", (low,)) if high is None else (f" AND {column} < ?", (low, high))
-            yield f"WHERE {column} >= ?{below}", bounds
+            yield low, high or ""
         if following is None:
             return
         low = following
 
 
 @lru_cache(256)
-def _names_of_rules(authorizer: Authorizer, of: Named) -> list[str]:
+def _names_of_rules(authorizer: Authorizer, of: str) -> list[str]:
     exact, prefixes = authorizer.names(of)
     names = {*exact, *(name + _LEAST for name in exact), *prefixes}
     if of == "key":
         names |= authorizer.range_bounds("read")
     names.update(bounds[1] for prefix in prefixes if len(bounds := prefix_range("key", prefix)[1]) > 1)
+    if of not in CASE_SENSITIVE:  # among folded names "[" follows "@"
+        names = {name[:-1] + "[" if name.endswith("A") else name for name in names}
     return sorted(names)
 
 

@@ -5,6 +5,8 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple, get_args
 
+from msgspec.structs import replace
+
 from coordd.access.authorizer import Authorizer
 from coordd.errors import invariant, request_error
 from coordd.messages import query as q
@@ -20,10 +22,10 @@ from coordd.messages.results import Troubles
 from coordd.messages.timeline import ListTimeline
 from coordd.messages.usage import GetUsage, Usage
 from coordd.state import groups, pages, settings, views
-from coordd.state.access import permissions, scopes
+from coordd.state.access import permissions, scopes, visible
 from coordd.state.access import queries as acl_queries
 from coordd.state.access.permissions import ACL_READ, OPERATOR_READ, Needs, Permission, Permissions, nothing
-from coordd.state.access.scopes import Scope, discreet, see, whole
+from coordd.state.access.scopes import Scope, narrowed, see, whole
 from coordd.state.datacenters import copies
 from coordd.state.events import events, timeline
 from coordd.state.events.wall_clock import WallClock
@@ -99,19 +101,27 @@ def is_common(query: q.Query, authorizer: Authorizer) -> bool:
 
 
 def _list_nodes(rows: Rows, query: q.ListNodes, authorizer: Authorizer, accessor: str) -> q.QueryResult:
-    chosen = "WHERE ? IN ('', node_id) AND ? IN ('', address) ORDER BY node"
-    found = rows.nodes.select(chosen, (query.node_id, query.address))
+    readable = visible.where(authorizer, "node", "nodes", "node", "node")
+    chosen = f"WHERE {readable.text} AND ? IN ('', node_id) AND ? IN ('', address) ORDER BY node"
+    found = rows.nodes.select(chosen, (*readable.values, query.node_id, query.address))
     return q.Nodes(tuple(views.node(rows, one) for one in found if authorizer.sees(one.node)))
 
 
 def _node_catalog(rows: Rows, query: q.NodeCatalog, authorizer: Authorizer, accessor: str) -> q.QueryResult:
-    found = rows.nodes.select("WHERE node = ? COLLATE NOCASE", (query.node,))
-    seen = [one for one in found if authorizer.sees(one.node)]
-    if not seen:
+    if not authorizer.sees(query.node):
         return q.Catalog(())
-    node = seen[0]
-    services = rows.services.select("WHERE node = ? ORDER BY id", (node.node,))
-    checks = filter(_check_seen(rows, authorizer), rows.checks.select("WHERE node = ? ORDER BY id", (node.node,)))
+    found = rows.nodes.select("WHERE node = ? COLLATE NOCASE ORDER BY node", (query.node,))
+    if not found:
+        return q.Catalog(())
+    node = found[0]
+    own_services = own_checks = visible.Sql("node = ?", (node.node,))
+    if not visible.sees_all(authorizer, "service"):
+        own_services = visible.among("node, id", visible.instances(authorizer, node.node))
+        own_checks = visible.checks(authorizer, node.node)
+    tail = "WHERE {} AND +node = ? ORDER BY id"  # before feature level 3 two nodes could differ only in case
+    services = rows.services.select(tail.format(own_services.text), (*own_services.values, node.node))
+    all_checks = rows.checks.select(tail.format(own_checks.text), (*own_checks.values, node.node))
+    checks = filter(_check_seen(rows, authorizer), all_checks)
     entry = q.CatalogEntry(
         views.node(rows, node),
         tuple(views.service(rows, row) for row in services if authorizer.sees(row.node, row.name)),
@@ -126,21 +136,21 @@ def _list_services(rows: Rows, query: q.ListServices, authorizer: Authorizer, ac
         sees_some = sees_some or authorizer.allows_some("node", "read")
         return q.ServiceNames((), health.troubles(rows, authorizer) if sees_some else Troubles())
     tags: dict[str, set[str]] = {}
-    for name, of_instance in _names_and_tags(rows, query) if sees_some else ():
+    for name, of_instance in _names_and_tags(rows, query, authorizer) if sees_some else ():
         if authorizer.allows("service", name, "read"):
             tags.setdefault(name, set()).update(from_json(of_instance))
     return q.ServiceNames(tuple((name, tuple(sorted(tags[name]))) for name in sorted(tags)))
 
 
-def _names_and_tags(rows: Rows, query: q.ListServices) -> Iterable[tuple[str, str]]:
-    """Return the name and tags of instances, each combination once unless nodes are chosen."""
+def _names_and_tags(rows: Rows, query: q.ListServices, authorizer: Authorizer) -> Iterable[tuple[str, str]]:
+    """Return the names and tags of the instances of readable services."""
+    source = visible.named(authorizer, "service", "services", "name")
     if not query.node_meta:
-        pairs = rows.services.column("DISTINCT name || char(0) || tags", "")
-        return [(name, tags) for name, _, tags in (str(pair).partition("\0") for pair in pairs)]
-    meta = {row.node: from_json(row.meta) for row in rows.nodes.select("ORDER BY node")}
+        return rows.look(f"SELECT DISTINCT name, tags FROM {source.text}", source.values)  # noqa: S608  no input
+    with_nodes = f"{source.text} CROSS JOIN nodes ON nodes.node = services.node"
+    found = rows.look(f"SELECT DISTINCT name, tags, nodes.meta FROM {with_nodes}", source.values)  # noqa: S608
     wanted = set(query.node_meta)
-    found = rows.services.select("ORDER BY name, node, id")
-    return [(row.name, row.tags) for row in found if meta[row.node].items() >= wanted]
+    return [(name, tags) for name, tags, meta in found if from_json(meta).items() >= wanted]
 
 
 def _instances(rows: Rows, query: q.ServiceHealth, authorizer: Authorizer) -> tuple[list[ServiceRow], str]:
@@ -148,9 +158,24 @@ def _instances(rows: Rows, query: q.ServiceHealth, authorizer: Authorizer) -> tu
     pages. A service's proxies are shown only to tokens that may read the service."""
     if query.mesh and not authorizer.allows("service", query.service, "read"):
         return [], ""
-    if query.after is not None and not (query.address or query.mesh or is_restricted(query, authorizer)):
+    if is_restricted(query, authorizer):
+        return _visible_instances(rows, query, authorizer), ""
+    if query.after is not None and not (query.address or query.mesh):
         return pages.instances(rows, ["name = ? COLLATE NOCASE"], [query.service], query.after)
     return _all_instances(rows, query), ""
+
+
+def _visible_instances(rows: Rows, query: q.ServiceHealth, authorizer: Authorizer) -> list[ServiceRow]:
+    text, values = visible.instances(authorizer, service="" if query.address or query.mesh else query.service)
+    if query.address:
+        text, values = f"{text} AND +address = ?", (*values, query.address)
+    elif query.mesh:
+        details = "SELECT mesh_for FROM service_details WHERE node = services.node AND id = services.id"
+        text, values = f"{text} AND ({details}) = ? COLLATE NOCASE", (*values, query.service)
+    elif not query.service:
+        return []
+    chosen = visible.among("node, id", visible.Sql(text, values))
+    return rows.services.select(f"WHERE {chosen.text} ORDER BY node, id", chosen.values)
 
 
 def _all_instances(rows: Rows, query: q.ServiceHealth) -> list[ServiceRow]:
@@ -171,9 +196,8 @@ def _instance_topics(query: q.ServiceHealth) -> tuple[Topic, ...]:
 def _service_health(rows: Rows, query: q.ServiceHealth, authorizer: Authorizer, accessor: str) -> q.QueryResult:
     found, following = _instances(rows, query, authorizer)
     seen = [row for row in found if authorizer.sees(row.node, row.name)]
-    by_node = (
-        _checks_on_nodes(rows, query.service, seen) if len(seen) > _FEW and not (query.address or query.mesh) else {}
-    )
+    in_bulk = len(seen) > _FEW and not (query.address or query.mesh)
+    by_node = _checks_on_nodes(rows, query.service, seen, authorizer) if in_bulk else {}
     entries, clock = [], WallClock(rows) if query.times else None
     for row in seen:
         checks = [one for one in by_node.get(row.node, ()) if one.service_id in ("", row.id)]
@@ -186,10 +210,14 @@ def _service_health(rows: Rows, query: q.ServiceHealth, authorizer: Authorizer, 
     return q.Health(tuple(entries), following)
 
 
-def _checks_on_nodes(rows: Rows, service: str, instances: list[ServiceRow]) -> dict[str, list[CheckRow]]:
+def _checks_on_nodes(
+    rows: Rows, service: str, instances: list[ServiceRow], authorizer: Authorizer
+) -> dict[str, list[CheckRow]]:
     """Return the checks of these instances and their nodes, by node, in one statement."""
-    of_service = "FROM services WHERE name = ? COLLATE NOCASE AND node BETWEEN ? AND ?"
-    bounds = (service, instances[0].node, instances[-1].node)
+    readable = visible.instances(authorizer, service=service)
+    node = "node" if visible.sees_all(authorizer, "node") else "+node"
+    of_service = f"FROM {readable.text} AND {node} BETWEEN ? AND ?"
+    bounds = (*readable.values, instances[0].node, instances[-1].node)
     owners = f"SELECT node || char(0) || id {of_service} UNION SELECT node || char(0) {of_service}"
     tail = f"WHERE {OWNER} IN ({owners}) ORDER BY node, id"
     found: dict[str, list[CheckRow]] = {}
@@ -206,12 +234,14 @@ def _check_seen(rows: Rows, authorizer: Authorizer) -> Callable[[CheckRow], bool
     return seen
 
 
-def _list_checks(rows: Rows, query: q.ListChecks, authorizer: Authorizer, accessor: str) -> q.QueryResult:
+def _check_conditions(query: q.ListChecks, restricted: bool) -> tuple[list[str], list[str]]:
+    """Return the query's filters as SQL. If it is `restricted`, `visible.checks` selects the node
+    and the service."""
     conditions, values = [], []
-    if query.node:
+    if query.node and not restricted:
         conditions.append("node IN (SELECT node FROM nodes WHERE node = ? COLLATE NOCASE)")
         values.append(query.node)
-    if query.service:
+    if query.service and not restricted:
         of_service = "FROM services WHERE name = ? COLLATE NOCASE"
         conditions.append(f"node IN (SELECT node {of_service})")  # spares a look at all others
         conditions.append(f"(node, service_id) IN (SELECT node, id {of_service})")
@@ -223,11 +253,21 @@ def _list_checks(rows: Rows, query: q.ListChecks, authorizer: Authorizer, access
     if len(query.ids) > _MOST_IDS:
         raise Refused("invalid", f"checks can be asked for by up to {_MOST_IDS} ids at once")
     if query.ids:
-        marks = ", ".join("?" * len(query.ids))
-        conditions.append(f"node IN (SELECT node FROM nodes) AND id IN ({marks})")  # noqa: S608  question marks alone
+        conditions += [] if restricted else ["node IN (SELECT node FROM nodes)"]
+        conditions.append(f"id IN ({', '.join('?' * len(query.ids))})")
         values += query.ids
-    where = f"WHERE {' AND '.join(conditions)} " if conditions else ""
-    if query.after is None or is_restricted(query, authorizer):
+    return conditions, values
+
+
+def _list_checks(rows: Rows, query: q.ListChecks, authorizer: Authorizer, accessor: str) -> q.QueryResult:
+    restricted = is_restricted(query, authorizer)
+    conditions, values = _check_conditions(query, restricted)
+    if restricted:
+        readable = visible.checks(authorizer, query.node, query.service)
+        tail = f"WHERE {' AND '.join([readable.text, *conditions])} ORDER BY +node, id"
+        found, following = rows.checks.select(tail, (*readable.values, *values)), ""
+    elif query.after is None:
+        where = f"WHERE {' AND '.join(conditions)} " if conditions else ""
         found, following = rows.checks.select(f"{where}ORDER BY node, id", values), ""
     else:
         found, following = pages.checks(rows, conditions, values, query.after)
@@ -238,8 +278,12 @@ def _list_checks(rows: Rows, query: q.ListChecks, authorizer: Authorizer, access
 
 
 def _list_coordinates(rows: Rows, query: q.ListCoordinates, authorizer: Authorizer, accessor: str) -> q.QueryResult:
-    where = "WHERE node = ? COLLATE NOCASE " if query.node else ""
-    found = rows.coordinates.select(f"{where}ORDER BY node", (query.node,) if query.node else ())
+    readable = visible.where(authorizer, "node", "coordinates", "node", "node")
+    if query.node:
+        readable = (
+            visible.Sql("node = ? COLLATE NOCASE", (query.node,)) if authorizer.sees(query.node) else visible.Sql("0")
+        )
+    found = rows.coordinates.select(f"WHERE {readable.text} ORDER BY node", readable.values)
     seen = [row for row in found if authorizer.allows("node", row.node, "read")]
     return q.Coordinates(tuple((row.node, views.coordinate(row)) for row in seen))
 
@@ -271,7 +315,7 @@ def _kv_list(rows: Rows, query: q.KvList, authorizer: Authorizer, accessor: str)
             keys, following = pages.keys(rows, query.prefix, query.after, authorizer, query.part)
         return views.folded_keys(filter(may_see, keys), query, following)
     if query.after is None:
-        found, following = views.rows_with_prefix(rows, query.prefix, authorizer), ""
+        found, following = views.rows_in(rows, pages.readable_ranges(query.prefix, "", authorizer)), ""
     else:
         found, following = pages.pairs(rows, query.prefix, query.after, authorizer, query.part)
     if query.lasting:
@@ -284,9 +328,11 @@ def _list_sessions(rows: Rows, query: q.ListSessions, authorizer: Authorizer, ac
         row = rows.sessions.get(query.id)
         found = [row] if row is not None and fold(query.node) in ("", fold(row.node)) else []
     elif query.node:
-        found = rows.sessions.select("WHERE node = ? COLLATE NOCASE ORDER BY id", (query.node,))
+        may_read = authorizer.allows("session", query.node, "read")
+        found = rows.sessions.select("WHERE node = ? COLLATE NOCASE ORDER BY id", (query.node,)) if may_read else []
     else:
-        found = rows.sessions.select("ORDER BY id")
+        readable = visible.where(authorizer, "session", "sessions", "node", "id")
+        found = rows.sessions.select(f"WHERE {readable.text} ORDER BY id", readable.values)
 
     def may_see(row: SessionRow) -> bool:
         return authorizer.allows("session", row.node, "read")
@@ -305,7 +351,7 @@ def _list_locks(rows: Rows, query: q.ListLocks, authorizer: Authorizer, accessor
         found, following = pages.locks(rows, query.prefix, None if after is None else of_locks, authorizer)
     clock = WallClock(rows)
     shown = tuple(lock_views.lock(rows, row, query.past, clock) for row in found)
-    if query.keys and not following:
+    if query.keys and not following and (not query.name or authorizer.allows("key", query.name, "read")):
         room = None if after is None else pages.MOST_LOCKS - len(found)
         keys, following = lock_views.locked_keys(rows, query, behind, room, authorizer)
         shown += tuple(keys)
@@ -313,9 +359,13 @@ def _list_locks(rows: Rows, query: q.ListLocks, authorizer: Authorizer, accessor
 
 
 def _read_transaction(rows: Rows, query: q.ReadTransaction, authorizer: Authorizer, accessor: str) -> q.QueryResult:
-    steps = tuple(known_ids_in_step(rows, step) for step in query.steps)
+    transactions.check_read_only(query.steps)
+    transaction = narrowed(query.steps, authorizer)
+    steps = tuple(known_ids_in_step(rows, step) for step in transaction.steps)
     refused = permissions.refused_steps(steps, authorizer, lambda step: permissions.required_to_read(rows, step))
-    return q.Transacted(0, refused) if refused else transactions.read(rows, discreet(steps, authorizer), authorizer)[0]
+    if refused:
+        return q.Transacted(0, refused)
+    return transactions.read(rows, replace(transaction, steps=steps), authorizer)
 
 
 def _find_prepared(rows: Rows, query: FindPreparedQuery, authorizer: Authorizer, accessor: str) -> q.QueryResult:

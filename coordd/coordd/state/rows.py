@@ -201,7 +201,8 @@ class Rows(Tables):
             live = self.kv.scalar("max(modify_index)", f"WHERE {where}", bounds)
             where, bounds = prefix_range("name", topic[1])
             gone = self.topics.scalar("max(modify_index)", f"WHERE kind = '{KV}' AND {where}", bounds)
-            self.prefix_indexes.keep(topic[1], max(live, gone))
+            if len(topic[1]) <= self.limits.key_bytes:  # the cache counts entries, and no key is longer
+                self.prefix_indexes.keep(topic[1], max(live, gone))
             return max(live, gone, self.topic_floor)
         if topic[0] == KV and (pair := self.kv.get(topic[1])) is not None:
             return max(pair.modify_index, self.restored_at)

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 
-from coordd.access.authorizer import ALLOW_ALL, Authorizer
+from coordd.access.authorizer import Authorizer, Span
 from coordd.errors import InvalidError
 from coordd.messages.codec import MAX_FRAME_BYTES
 from coordd.messages.command import CheckDefinition, CheckStatus, ServiceDefinition, SessionBehavior
@@ -24,9 +24,11 @@ from coordd.state.keys.schema import KvRow
 from coordd.state.rows import Rows, from_json
 from coordd.state.schema import CheckRow, CoordinateRow, NodeRow, ServiceRow, SessionRow
 from coordd.state.services import later
+from coordd.state.topics import key_range
 
 _LARGEST_LIST = MAX_FRAME_BYTES // 2
 _KEY_BYTES = "length(CAST(key AS BLOB))"
+_WITHOUT_VALUES = f"SELECT {', '.join(KvRow._fields[:-1])}, x'' FROM kv"  # noqa: S608  no input
 _STATUS: dict[str, CheckStatus] = {"passing": "passing", "warning": "warning", "critical": "critical"}
 _BEHAVIOR: dict[str, SessionBehavior] = {"release": "release", "delete": "delete"}
 
@@ -122,12 +124,16 @@ def pairs(found: Iterable[KvRow], following: str = "") -> KvPairs:
     )
 
 
-def rows_with_prefix(rows: Rows, prefix: str, authorizer: Authorizer = ALLOW_ALL) -> list[KvRow]:
-    """Return the keys with this prefix that the token may see. Raises: InvalidError if too large."""
-    parts = list(pages.readable(prefix, "", authorizer))
+def rows_in(rows: Rows, ranges: Iterable[Span], *, values: bool = True) -> list[KvRow]:
+    """Return the keys in these ranges, optionally without reading their values. Raises:
+    InvalidError if they are too large."""
+    parts = [key_range("key", low, high) for low, high in ranges]
     size = f"sum({_KEY_BYTES} + length(value) + 64)"
-    _check_size(sum(rows.kv.scalar(size, where, bounds) for where, bounds in parts))
-    return [row for where, bounds in parts for row in rows.kv.select(f"{where} ORDER BY key", bounds)]
+    _check_size(sum(rows.kv.scalar(size, f"WHERE {where}", bounds) for where, bounds in parts))
+    if values:
+        return [row for where, bounds in parts for row in rows.kv.select(f"WHERE {where} ORDER BY key", bounds)]
+    selects = ((f"{_WITHOUT_VALUES} WHERE {where} ORDER BY key", bounds) for where, bounds in parts)
+    return [KvRow._make(row) for sql, bounds in selects for row in rows.look(sql, bounds)]
 
 
 def keys_with_prefix(rows: Rows, prefix: str, authorizer: Authorizer) -> list[str]:

@@ -76,7 +76,7 @@ def test_a_node_is_found_by_any_spelling_and_by_its_id(world: World) -> None:
     assert [one.node for _, one in found.nodes] == ["Web", "Web"]
     assert errors(world, Step(look=Look("node", "web", "unknown"))) == [(0, 'node "web" doesn\'t exist')]
     known = world.machine.required(Transaction((Step(Expect("node", "WEB", index=1)),)))
-    assert Permission("node", "Web", "read") in known
+    assert Permission("node", "WEB", "read") in known
 
 
 def test_setting_a_service_needs_no_right_to_read_its_node(world: World) -> None:

@@ -160,7 +160,7 @@ class Proposals:
 
 def _outcome(same_entry: bool, result: Result | None, authorizer: Authorizer | None) -> ReplyBody:
     if same_entry and authorizer is not None and isinstance(result, Transacted):
-        return Written(transactions.visible(result, authorizer)[0])
+        return Written(transactions.visible(result, authorizer))
     if same_entry and result is not None:
         return Written(result)
     if same_entry:

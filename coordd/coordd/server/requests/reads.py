@@ -34,7 +34,7 @@ from coordd.server.requests.waiting import Waiter, error_body
 from coordd.server.requests.watches import BlockedRead, Subscription, Watches
 from coordd.server.surroundings.slices import begin_slice, until
 from coordd.state.machine import QueryAnswer
-from coordd.state.queries import is_common
+from coordd.state.queries import is_common, is_restricted
 from coordd.types import Index
 
 _MOST_A_SLICE = 256
@@ -316,9 +316,10 @@ class Reads:
         try:
             machine = self._node.machine
             if read.index and asked.until > now and not _is_of_another_cluster(read, machine.applied):
-                if max(1, machine.topic_index(machine.topics(read.query))) <= read.index:
-                    self.authority.demand(asked.token, read.query)
-                else:
+                _, authorizer = self.authority.demand(asked.token, read.query)
+                # If the index of the topics decided who blocks, that would reveal hidden changes.
+                hides = is_restricted(read.query, authorizer) or _leaves_out(read.query)
+                if hides or max(1, machine.topic_index(machine.topics(read.query))) > read.index:
                     found = self._answer(asked.token, read.query)
                 if found is None or found.index <= read.index:
                     self._demand_news(read)

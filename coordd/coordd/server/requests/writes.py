@@ -57,7 +57,7 @@ from coordd.server.requests.sources import ask_source
 from coordd.server.requests.waiting import Waiter, error_body
 from coordd.server.settings import MIB
 from coordd.state.access.permissions import OPERATOR_WRITE, SOME_WRITE
-from coordd.state.access.scopes import discreet
+from coordd.state.access.scopes import narrowed
 from coordd.state.commands import frees_space
 from coordd.state.keys import transactions
 from coordd.state.services.catalog import MOST_PARTS, parts_of
@@ -120,6 +120,8 @@ class Writes:
         if machine.feature_level < features.SUPPORTED:
             command = without_dispensable(command, machine.feature_level)
         _demand_few_parts(command)
+        if isinstance(command, Transaction):
+            command = narrowed(command.steps, self._authority.of(token)[1])
         command = machine.known_ids(command)
         if isinstance(command, Transaction):
             refused = self._authority.refused_steps(token, command)
@@ -130,8 +132,6 @@ class Writes:
         for change in _changes(command):
             foreign_texts.demand_readable(change)
         command = self._stamped(command, authorizer)
-        if isinstance(command, Transaction):
-            command = msgspec.structs.replace(command, steps=discreet(command.steps, authorizer))
         # Encode the command again. The client's bytes may contain unused fields that older servers
         # can't read. The result may be longer: a client can encode a number in one byte for which
         # this takes nine.

@@ -184,10 +184,11 @@ def register(rows: Rows, item: command.Register) -> Permissions:
     """Return write access to the node if its record changes, to each service by its new and its old
     name, and to what each check belongs to. A proxy needs write access to its destination too,
     whose clients are led to the proxy."""
+    of_node = Permission("node", item.node, "write")  # a denial with the stored spelling would reveal the node
     item = as_registered(rows, item)
     needed: set[Permission] = set()
     if changes_node(rows, item):
-        needed.add(Permission("node", item.node, "write"))
+        needed.add(of_node)
     # If the node is removed before this command is applied, the command takes the id although it
     # skips the update.
     renaming = msgspec.structs.replace(item, skip_node_update=False)
@@ -202,10 +203,10 @@ def register(rows: Rows, item: command.Register) -> Permissions:
         needed.update(_check(rows, item.node, check.id))
         if check.service_id in names:
             continue
-        needed.update(_service(rows, item.node, check.service_id) or (Permission("node", item.node, "write"),))
+        needed.update(_service(rows, item.node, check.service_id) or (of_node,))
     for check_id in item.removed_checks:
         needed.update(deregister(rows, command.Deregister(item.node, check_id=check_id)))
-    return tuple(sorted(needed)) or (Permission("node", item.node, "write"),)
+    return tuple(sorted(needed)) or (of_node,)
 
 
 def nodes_write(rows: Rows, item: command.UpdateCoordinates) -> Permissions:
@@ -215,6 +216,7 @@ def nodes_write(rows: Rows, item: command.UpdateCoordinates) -> Permissions:
 
 def deregister(rows: Rows, item: command.Deregister) -> Permissions:
     """Return write access to what is removed. Write access to its node is sufficient too."""
+    absent = Permission("node", item.node, "write")
     item = as_registered(rows, item)
     if item.service_id:
         owner = _service(rows, item.node, item.service_id)
@@ -222,8 +224,7 @@ def deregister(rows: Rows, item: command.Deregister) -> Permissions:
         owner = _check(rows, item.node, item.check_id)
     else:
         owner = ()
-    absent = Permission("node", item.node, "write")
-    return tuple(_found(one._replace(node=item.node), "node", item.node) for one in owner) or (absent,)
+    return tuple(_found(one._replace(node=item.node), "node", absent.name) for one in owner) or (absent,)
 
 
 def _service(rows: Rows, node: str, service_id: str) -> Permissions:
@@ -365,15 +366,18 @@ def _expect(rows: Rows, expect: command.Expect | None) -> Permissions:
         return ()
     if expect.thing == "key":
         return (Permission("key", expect.name, "read"),)
+    named = Permission("node", expect.name, "read")  # a denial with the stored spelling would reveal the node
+    if not expect.id:
+        return (named,)
     node = spelled(rows, expect.name) if rows.feature_level >= 3 else expect.name
-    if expect.thing == "node" and expect.id:
+    if expect.thing == "node":
         row = rows.nodes.get(node)
         if row is None or row.node_id != expect.id:  # the id may be another node's, which a denial would name
             return (Permission("node", "", "read", prefix=True),)
     owner = _service if expect.thing == "service" else _check
-    owners = owner(rows, node, expect.id) if expect.id else ()
+    owners = owner(rows, node, expect.id)
     found = (_found(one._replace(access="read"), "service", expect.id) for one in owners)
-    return (Permission("node", node, "read"), *found)
+    return (named, *found)
 
 
 def prepared_query_put(rows: Rows, item: prepared_query.PutPreparedQuery) -> Permissions:

@@ -4,29 +4,66 @@ An answer counts as restricted if the token lacks one of them, whatever the rows
 mark would reveal that something hidden exists.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from itertools import chain
 from typing import Any, TypeAlias
 
 from msgspec.structs import replace
 
-from coordd.access.authorizer import Authorizer
-from coordd.messages.command import Look, Step
+from coordd.access.authorizer import Authorizer, Span
+from coordd.messages.command import Expect, Look, Step, Transaction
 from coordd.messages.query import ReadTransaction, ServiceHealth
 from coordd.messages.timeline import ListTimeline
+from coordd.state import pages
 from coordd.state.access.permissions import Permission, Permissions
 
 Scope: TypeAlias = Callable[[Any], Permissions]
 
 
-def discreet(steps: tuple[Step, ...], authorizer: Authorizer) -> tuple[Step, ...]:
-    """Return the steps of a transaction, changed so that things that the token may not see cause no
-    error if they are missing. Otherwise the difference would reveal which of them exist."""
+def narrowed(steps: tuple[Step, ...], authorizer: Authorizer) -> Transaction:
+    """Return a transaction with these steps that reads nothing that the token may not see.
 
-    def look(one: Look) -> Look:
-        seen = all(permission.granted(authorizer) for permission in _looked_at(one))
-        return one if seen else replace(one, optional=True)
+    A `Look` at something hidden is dropped, and one at a partly hidden prefix is limited to the
+    readable ranges. Where only the row can tell whether it is hidden, a missing row is no error:
+    the difference would reveal which rows exist.
+    """
+    if authorizer.unrestricted:
+        return Transaction(steps)
+    looks = {step.look for step in steps if step.look is not None}
+    ranges = {look: list(pages.readable_ranges(look.name, "", authorizer)) for look in looks if _is_prefix(look)}
 
-    return tuple(replace(step, look=look(step.look)) if step.look is not None else step for step in steps)
+    def allowed(look: Look) -> Look | None:
+        if all(permission.granted(authorizer) for permission in _looked_at(look)):
+            return look
+        if look.thing == "key":
+            return look if ranges.get(look) else None
+        return replace(look, optional=True) if _is_by_id(look) or authorizer.sees(look.name) else None
+
+    kept = {look: allowed(look) for look in looks}
+    steps = tuple(step if step.look is None else replace(step, look=kept[step.look]) for step in steps)
+    if all(not parts or _looked_at(look)[0].granted(authorizer) for look, parts in ranges.items()):
+        return Transaction(steps)
+    return Transaction(steps, _merged(chain.from_iterable(ranges.values())))
+
+
+def _merged(ranges: Iterable[Span]) -> tuple[Span, ...]:
+    """Return the union of ranges as disjoint ranges in order."""
+    merged: list[Span] = []
+    for low, high in sorted(set(ranges)):
+        if merged and (not merged[-1][1] or low <= merged[-1][1]):
+            first, end = merged.pop()
+            merged.append((first, max(end, high) if end and high else ""))
+        else:
+            merged.append((low, high))
+    return tuple(merged)
+
+
+def _is_prefix(part: Expect | Look) -> bool:
+    return isinstance(part, Look) and part.thing == "key" and part.prefix
+
+
+def _is_by_id(part: Expect | Look) -> bool:
+    return part.thing == "node" and bool(part.id)
 
 
 def see(resource: str, name: str = "") -> Permission:
@@ -54,10 +91,11 @@ def timeline(query: ListTimeline) -> Permissions:
 
 
 def transaction(query: ReadTransaction) -> Permissions:
-    return tuple(needed for step in query.steps if step.look is not None for needed in _looked_at(step.look))
+    parts = (part for step in query.steps for part in (step.expect, step.look) if part is not None)
+    return tuple(needed for part in parts for needed in _looked_at(part))
 
 
-def _looked_at(look: Look) -> Permissions:
-    if look.thing == "key":
-        return (Permission("key", look.name, "read", look.prefix),)
-    return (see("node", look.name), *([see("service")] if look.thing != "node" else []))
+def _looked_at(part: Expect | Look) -> Permissions:
+    if part.thing == "key":
+        return (Permission("key", part.name, "read", _is_prefix(part)),)
+    return (see("node", "" if _is_by_id(part) else part.name), *([see("service")] if part.thing != "node" else []))

@@ -5,6 +5,7 @@ import msgspec
 from coordd.access.authorizer import Authorizer
 from coordd.messages.command import Done
 from coordd.messages.event import EventInfo, Events, FireEvent, ListEvents
+from coordd.state.access import visible
 from coordd.state.limits import Refused, check_name, check_text
 from coordd.state.rows import Rows
 from coordd.state.schema import EventRow
@@ -30,6 +31,8 @@ def fire(rows: Rows, command: FireEvent) -> Done:
 
 
 def listed(rows: Rows, query: ListEvents, authorizer: Authorizer, accessor: str) -> Events:
-    found = rows.events.select("WHERE ? IN ('', name) ORDER BY fired", (query.name,))
+    readable = visible.where(authorizer, "event", "events", "name", "fired")
+    tail = f"WHERE {readable.text} AND ? IN ('', name) ORDER BY fired"
+    found = rows.events.select(tail, (*readable.values, query.name))
     seen = (row for row in found if authorizer.allows("event", row.name, "read"))
     return Events(tuple(EventInfo(row.fired, FireEvent(*row[1:])) for row in seen))

@@ -1,18 +1,20 @@
 """Transactions: several changes, conditions and reads that take effect together or not at all.
 
 Each change is applied as a command of its own would be. If a step fails, the others are tried too,
-so that the answer names everything that is wrong. Then all of it is undone. A transaction that only
-reads is a query, and not written to the log.
+so that the answer names everything that is wrong. Then all of it is undone. A step that reads more
+than the budget is the last one that is tried. A transaction that only reads is a query, and not
+written to the log. Either kind is first narrowed to what its token may read (`scopes.narrowed`).
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 import msgspec
 
-from coordd.access.authorizer import ALLOW_ALL, Authorizer
+from coordd.access.authorizer import ALLOW_ALL, EVERYTHING, Authorizer, Span
 from coordd.errors import InvalidError
 from coordd.messages import command as c
 from coordd.messages.codec import MAX_FRAME_BYTES
+from coordd.messages.keyspace import prefix_end
 from coordd.messages.query import CheckInfo, KvPair, NodeInfo, ServiceInfo, StepError, Transacted
 from coordd.state import views
 from coordd.state.limits import Refused
@@ -31,7 +33,9 @@ _ROW_BYTES = 64
 class _Shown:
     """What the steps have read, until the transaction is over."""
 
-    def __init__(self) -> None:
+    def __init__(self, readable: tuple[Span, ...] | None) -> None:
+        self.readable = (EVERYTHING,) if readable is None else readable
+        self.over_budget = False
         self.keys: list[tuple[int, KvPair]] = []
         self.nodes: list[tuple[int, NodeInfo]] = []
         self.services: list[tuple[int, ServiceInfo]] = []
@@ -48,7 +52,7 @@ def apply(rows: Rows, transaction: c.Transaction, run: Callable[[c.Command], c.C
         check_length(transaction.steps)
     except InvalidError as error:
         raise Refused("invalid", error.text) from error
-    shown = _Shown()
+    shown = _Shown(transaction.readable)
     errors: list[StepError] = []
     limits = rows.limits
     large = sum(isinstance(step.change, c.KvDeleteTree | c.Deregister | c.DestroySession) for step in transaction.steps)
@@ -57,6 +61,8 @@ def apply(rows: Rows, transaction: c.Transaction, run: Callable[[c.Command], c.C
         with rows.all_or_nothing():
             for number, step in enumerate(transaction.steps):
                 _take(rows, number, step, run, shown, errors, ALLOW_ALL)
+                if shown.over_budget and rows.feature_level >= 11:
+                    break
             if errors:
                 raise Refused(errors[0].code, errors[0].text)
     except Refused:
@@ -66,30 +72,26 @@ def apply(rows: Rows, transaction: c.Transaction, run: Callable[[c.Command], c.C
     return shown.result(rows.index)
 
 
-def read(rows: Rows, steps: tuple[c.Step, ...], authorizer: Authorizer) -> tuple[Transacted, bool]:
-    """Answer a transaction without changes. Tells whether rows were left out. Raises: InvalidError."""
-    shown = _Shown()
+def read(rows: Rows, transaction: c.Transaction, authorizer: Authorizer) -> Transacted:
+    """Run a transaction that has passed `check_read_only`."""
+    shown = _Shown(transaction.readable)
     errors: list[StepError] = []
-    check_length(steps)
-    for number, step in enumerate(steps):
-        if step.change is not None:
-            raise InvalidError("a transaction that changes something must be sent as a command")
+    for number, step in enumerate(transaction.steps):
         _take(rows, number, step, None, shown, errors, authorizer)
-    if errors:
-        return Transacted(0, tuple(errors)), False
-    return visible(shown.result(0), authorizer)
+        if shown.over_budget:
+            break
+    return Transacted(0, tuple(errors)) if errors else visible(shown.result(0), authorizer)
 
 
-def visible(result: Transacted, authorizer: Authorizer) -> tuple[Transacted, bool]:
-    """Leave out the rows that the token may not see, and tell whether there were any."""
-    seen = msgspec.structs.replace(
+def visible(result: Transacted, authorizer: Authorizer) -> Transacted:
+    """Return the result without the rows that the token may not see."""
+    return msgspec.structs.replace(
         result,
         keys=tuple(one for one in result.keys if authorizer.allows("key", one[1].key, "read")),
         nodes=tuple(one for one in result.nodes if authorizer.sees(one[1].node)),
         services=tuple(one for one in result.services if authorizer.sees(one[1].node, one[1].service.name)),
         checks=tuple(one for one in result.checks if authorizer.sees(one[1].node, one[1].service_name)),
     )
-    return seen, seen != result
 
 
 def topics(steps: tuple[c.Step, ...]) -> tuple[Topic, ...]:
@@ -100,6 +102,8 @@ def topics(steps: tuple[c.Step, ...]) -> tuple[Topic, ...]:
                 continue
             if part.thing == "key":
                 found[(KV_PREFIX if isinstance(part, c.Look) and part.prefix else KV, part.name)] = None
+            elif part.thing == "node" and part.id:
+                found[("nodes",)] = None
             else:
                 found[("node", fold(part.name))] = None
     return tuple(found)
@@ -108,6 +112,12 @@ def topics(steps: tuple[c.Step, ...]) -> tuple[Topic, ...]:
 def check_length(steps: tuple[c.Step, ...]) -> None:
     if len(steps) > MOST_STEPS:
         raise InvalidError(f"a transaction has at most {MOST_STEPS} steps")
+
+
+def check_read_only(steps: tuple[c.Step, ...]) -> None:
+    check_length(steps)
+    if any(step.change is not None for step in steps):
+        raise InvalidError("a transaction that changes something must be sent as a command")
 
 
 def _take(
@@ -200,8 +210,9 @@ def _look(rows: Rows, number: int, look: c.Look, shown: _Shown) -> None:
 def _look_at_keys(rows: Rows, number: int, look: c.Look, shown: _Shown) -> None:
     if look.prefix:
         try:
-            found = views.rows_with_prefix(rows, look.name)
+            found = views.rows_in(rows, _within(look.name, shown.readable), values=look.value)
         except InvalidError as error:
+            shown.over_budget = True
             raise Refused("invalid", error.text) from error
     else:
         row = rows.kv.get(look.name)
@@ -212,10 +223,20 @@ def _look_at_keys(rows: Rows, number: int, look: c.Look, shown: _Shown) -> None:
         found = [row._replace(value=b"") for row in found]
     shown.size += sum(len(row.key) * 4 + len(row.value) + _ROW_BYTES for row in found)
     if shown.size > _MOST_BYTES:
+        shown.over_budget = True
         raise Refused(
             "invalid", f"the transaction shows more than {_MOST_BYTES >> 20} MiB of keys: ask for fewer at once"
         )
     shown.keys += [(number, pair) for pair in views.pairs(found).pairs]
+
+
+def _within(prefix: str, ranges: tuple[Span, ...]) -> Iterator[Span]:
+    """Yield the parts of the ranges whose keys have this prefix."""
+    end = prefix_end(prefix)
+    for low, high in ranges:
+        first, before = max(low, prefix), min(filter(None, (high, end)), default="")
+        if not before or first < before:
+            yield first, before
 
 
 def _row(rows: Rows, part: c.Expect | c.Look) -> NodeRow | ServiceRow | CheckRow | None:

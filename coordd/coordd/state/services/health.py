@@ -12,6 +12,7 @@ from coordd.messages.durations import parse_duration
 from coordd.messages.entry import UNREADABLE
 from coordd.messages.results import LONGEST_REASON, Trouble, Troubles, trouble_of
 from coordd.messages.validation import MAX_OUTPUT, check_fault
+from coordd.state.access import visible
 from coordd.state.events import timeline
 from coordd.state.events.wall_clock import WallClock
 from coordd.state.limits import Refused, check_text, refuse_for
@@ -212,7 +213,7 @@ def _limit(definition: str) -> float:
 _BETWEEN = "char(0)"
 _BAD_CHECKS = """
     SELECT node, service_id, id, status, notes, coalesce(since, 0) FROM checks LEFT JOIN check_times USING (node, id)
-    WHERE status <> 'passing' ORDER BY node, id"""
+    WHERE status <> 'passing' AND {readable} ORDER BY +node, id"""
 _INSTANCES = f" || {_BETWEEN} || ".join(("node", "id", "name"))
 _CONCERNED = """
     WHERE name COLLATE NOCASE IN (
@@ -234,7 +235,8 @@ def troubles(rows: Rows, authorizer: Authorizer) -> Troubles:
     """Return the nodes and services that are not well, in one pass over checks and instances. What the
     token may not read is not counted. The status is that of `ServiceHealth` and `status_of`."""
     own: dict[tuple[str, str], list[_Check]] = {}
-    for node, service_id, *check in rows.look(_BAD_CHECKS, ()):
+    readable = visible.Sql("1") if visible.sees_all(authorizer, "node", "service") else visible.checks(authorizer)
+    for node, service_id, *check in rows.look(_BAD_CHECKS.format(readable=readable.text), readable.values):
         own.setdefault((node, service_id), []).append(_Check(*check))
     if not own:
         return Troubles()
@@ -253,7 +255,11 @@ def _bad_services(
     """Yield the services that are not well, by name. Case makes no difference in a name."""
     names: dict[str, set[str]] = {}
     instances: dict[str, list[list[_Check]]] = {}
-    for value in rows.services.column(_INSTANCES, _CONCERNED):
+    concerned = visible.Sql(_CONCERNED)
+    if not visible.sees_all(authorizer, "node", "service"):
+        readable = visible.among("node, id", visible.instances(authorizer))
+        concerned = visible.Sql(f"WHERE {readable.text} ORDER BY node, id", readable.values)
+    for value in rows.services.column(_INSTANCES, *concerned):
         node, service_id, name = str(value).split("\0", 2)
         if authorizer.sees(node, name):
             of_node = [one for one in own.get((node, ""), ()) if one.status == "critical"]

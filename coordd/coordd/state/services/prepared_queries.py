@@ -28,6 +28,7 @@ from coordd.messages.prepared_query import (
 from coordd.messages.query import ServiceHealth
 from coordd.messages.validation import map_fault
 from coordd.services.query_templates import fill
+from coordd.state.access import visible
 from coordd.state.limits import Refused, check_name, check_text, refuse_for
 from coordd.state.rows import Rows, to_json
 from coordd.state.schema import PreparedQueryOwnerRow, PreparedQueryRow
@@ -178,12 +179,16 @@ def delete_of_session(rows: Rows, session: str) -> None:
 
 
 def listed(rows: Rows, query: ListPreparedQueries, authorizer: Authorizer, accessor: str) -> PreparedQueries:
-    where, values = ("WHERE id = ?", (query.id,)) if query.id else ("ORDER BY create_index, id", ())
-    found = rows.prepared_queries.select(where, values)
+    if query.id:
+        found = rows.prepared_queries.select("WHERE id = ?", (query.id,))
+    else:
+        readable = visible.where(authorizer, "query", "prepared_queries", "name", "id")
+        ruled = "" if authorizer.unrestricted else " AND (name <> '' OR template)"
+        found = rows.prepared_queries.select(f"WHERE {readable.text}{ruled} ORDER BY create_index, id", readable.values)
     return PreparedQueries(tuple(shown(row) for row in found if may(authorizer, row, "read", by_id=query.id)))
 
 
-def find(rows: Rows, name: str, authorizer: Authorizer = ALLOW_ALL) -> tuple[PreparedQueryInfo, ...]:
+def find(rows: Rows, name: str, authorizer: Authorizer) -> tuple[PreparedQueryInfo, ...]:
     """Return the query for a name, or (). A caller who may not read it gets an outline. Raises:
     InvalidError if a template can't be filled in."""
     found = rows.prepared_queries.select(_NAMED, (name,))
@@ -226,7 +231,7 @@ def choosing(rows: Rows, asked: ServiceHealth) -> PreparedQuery | None:
     if not asked.prepared or asked.address:
         return None
     try:
-        found = find(rows, asked.prepared)
+        found = find(rows, asked.prepared, ALLOW_ALL)
     except InvalidError:
         return None
     return found[0].query if found and fold(found[0].query.service) == fold(asked.service) else None
