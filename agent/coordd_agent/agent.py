@@ -205,6 +205,8 @@ class Agent:
             requests=self._requests,
             subscriptions=self._subscriptions,
         )
+        if self._etcd_socket is not None:
+            self._figures.is_etcd_ready = lambda: False  # the HTTP API opens before etcd's
         relay = Relay(self._subscriptions, self._spawn)
         path = self._settings.local_socket
         path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
@@ -340,6 +342,11 @@ class Agent:
             self._rights.refused.clear()
             await self._rights.refused.wait()
 
+    def _is_enrolling(self) -> bool:
+        """Return whether the agent waits for its first token, and has not been refused."""
+        enrolment = self._figures.enrolment
+        return enrolment is not None and not self._tokens.agent and not enrolment.problem
+
     def _http_server(self, listener: socket.socket, tls: Certificates | None = None) -> HttpServer:
         settings, node = self._settings.http or HttpSettings(), self._host.node
         about = AboutAgent(
@@ -406,7 +413,8 @@ class Agent:
             self._audit,
             lambda: self._host.node.address,
         )
-        self._start(api.begin_history())
+        self._figures.is_etcd_ready = api.is_ready
+        self._start(api.enable_history(self._is_enrolling))
         limits = self._settings.http or HttpSettings()
         return api.server(listener, limits, self._browsers(limits, self._etcd_certificates), self._etcd_certificates)
 

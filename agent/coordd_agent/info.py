@@ -2,7 +2,7 @@
 
 import os
 import time
-from collections.abc import Iterator, Mapping, Sized
+from collections.abc import Callable, Iterator, Mapping, Sized
 from dataclasses import dataclass, field
 
 from coordd.messages.client import Info
@@ -48,6 +48,8 @@ class Figures:
     certificates: Certificates | None = None
     enrolment: Enrolment | None = None
     """The search for a token, if this agent joins with a join token."""
+    is_etcd_ready: Callable[[], bool] | None = None
+    """None if etcd's API is off."""
     started_at: float = field(default_factory=time.monotonic)
 
     @property
@@ -86,6 +88,8 @@ class Figures:
         }
         if self.rights.acl_enabled is not None:
             figures["acl_enabled"] = self.rights.acl_enabled
+        if self.is_etcd_ready is not None:
+            figures["etcd_ready"] = self.is_etcd_ready()
         if self.certificates is not None and (expires_at := self.certificates.expires_at) is not None:
             figures["certificate_expires_ms"] = int(max(0.0, expires_at - time.time()) * 1000)
         return Info(figures | dict(view_ages(ages)))

@@ -22,6 +22,7 @@ from coordd.messages.validation import is_unspecified
 from coordd.services.check_kinds import NODE_CHECK
 from coordd.settings.own_address import is_reachable, present_host_address, source_towards
 from coordd.version import version
+from coordd_agent.catalog.etcd_endpoint import etcd_endpoint
 from coordd_agent.catalog.locality import inherited
 from coordd_agent.catalog.sync import LocalNode
 from coordd_agent.cluster.client import ClusterClient
@@ -120,7 +121,7 @@ def describe_node(settings: AgentSettings, address: str, node_id: str) -> LocalN
     if settings.http is not None:
         meta = {"consul-network-segment": "", **meta}
         tagged = {**_tagged(address), **tagged}
-    later = {**inherited(settings), "agent_version": version()}
+    later = {**inherited(settings), "agent_version": version(), **etcd_endpoint(settings, address).node_fields()}
     return LocalNode(settings.node or socket.gethostname(), address, node_id, meta, tagged, later)
 
 

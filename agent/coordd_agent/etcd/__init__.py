@@ -15,6 +15,8 @@
 | `stream.py` | one request and its reply on a connection of `http2.py`: a call of gRPC (`grpc.py`), or any other (`web.py`) |
 | `gateway.py`, `probes.py` | what is answered besides gRPC: JSON, and `/health` |
 | `health.py` | whether there is a leader |
+| `history.py` | enables the key history at the agent's start |
+| `endpoints.py` | the endpoints of other agents, for the member list |
 | `headers.py` | what its header blocks say |
 | `server.py` | all of it as a part of the agent |
 

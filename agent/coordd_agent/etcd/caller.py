@@ -44,9 +44,11 @@ from coordd.messages.query import Query
 from coordd.places import OF_HOST, OF_TOKEN, Accepted, Held, Places
 from coordd.types import Index
 from coordd_agent.access.authorizers import Authorizers
+from coordd_agent.catalog.etcd_endpoint import EtcdEndpoint
 from coordd_agent.cluster.client import understood
 from coordd_agent.etcd import audited
 from coordd_agent.etcd.connection import wire
+from coordd_agent.etcd.endpoints import Endpoints
 from coordd_agent.etcd.errors import NO_USER, TOO_OFTEN, EtcdError, status_of
 from coordd_agent.etcd.health import Health
 from coordd_agent.etcd.pages import Page, Pages
@@ -82,7 +84,7 @@ class Backend:
         authorizers: Authorizers,
         own_token: Callable[[], str] = lambda: "",
         default_token: Callable[[], str] = lambda: "",
-        url: Callable[[], str] = str,
+        endpoint: Callable[[], EtcdEndpoint] = EtcdEndpoint,
         connected: Callable[[], bool] = lambda: True,
         requests_per_s: int = 0,
         audit: Audit | None = None,
@@ -92,7 +94,7 @@ class Backend:
         """Connect etcd's API with the agent.
 
         `own_token` returns the agent's token, and `default_token` the one for requests without a
-        token. `url` returns the address that clients are told. `connected` returns whether a server can
+        token. `endpoint` returns this agent's etcd endpoint. `connected` returns whether a server can
         be asked. `requests_per_s` is the setting `http.requests_per_s`. `token_of` returns the token of
         a user who has logged in by certificate. `progress_s` is the setting `etcd.progress_s`.
         """
@@ -107,15 +109,14 @@ class Backend:
         self.own_token = own_token
         self.memory = Places(MAX_HELD_BYTES, "bytes of requests and replies", authorizers.is_management)
         self.prepared = asyncio.Event()
-        """Set once the cluster was asked to keep a history of keys. Requests would be refused
-        before."""
+        """Requests wait for this after the agent's start (`history.py`)."""
         self.prepared.set()
         self.pages = Pages(requests)
         self.health = Health(requests)
         self.revision: Index = 0
         """The newest revision in any answer to this agent."""
         self.id = ""
-        self.url = url
+        self.endpoints = Endpoints(requests, own_token, endpoint)
         self.servers: tuple[ServerInfo, ...] = ()
         self.leader = 0
         """Number of the server that leads, or that has led last."""

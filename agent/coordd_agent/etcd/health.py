@@ -21,6 +21,8 @@ class Health:
     """Asks the leader on behalf of all who want to know, with one question at a time."""
 
     def __init__(self, requests: Requests) -> None:
+        self.is_starting = False
+        """True until the cluster has enabled the key history (`history.py`)."""
         self._requests = requests
         self._asking: asyncio.Task[bool] | None = None
         self._asked_at = float("-inf")

@@ -18,6 +18,7 @@ from coordd.types import server_name
 from coordd_agent.etcd.caller import Backend, Caller, number_of
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.connection.wire import Message
+from coordd_agent.etcd.endpoints import MAX_ENDPOINTS, usable_peers
 from coordd_agent.etcd.errors import NO_LEADER, PRECONDITION, UNIMPLEMENTED, EtcdError
 from coordd_agent.etcd.health import ANSWER_S
 from coordd_agent.etcd.method import Method
@@ -31,18 +32,41 @@ CLUSTER_VERSION = "3.5.0"
 
 
 async def _members(caller: Caller, request: Message) -> Message:
-    """Return the servers, each with this agent's address, to which clients then connect."""
+    """Return the servers, with the agents' endpoints spread over the voters. Clients ignore the URLs
+    of learners. A server that is left without a URL gets this agent's."""
     await caller.cluster.look(now=True)
-    members = [_member(one, caller.cluster.url()) for one in caller.cluster.servers]
+    own_url, servers = caller.cluster.endpoints.own().url, caller.cluster.servers
+    urls = list(dict.fromkeys([own_url, *await _peer_urls(caller)]))[:MAX_ENDPOINTS]
+    voters = [server.id for server in servers if server.voter]
+    assigned = {voter: urls[position :: len(voters)] for position, voter in enumerate(voters)}
+    members = [_member(server, assigned.get(server.id) or [own_url]) for server in servers]
     return wire.MemberListResponse(header=await caller.header(0), members=members)
 
 
-def _member(server: ServerInfo, url: str) -> Message:
+async def _peer_urls(caller: Caller) -> list[str]:
+    """Return the URLs of other agents that the caller can use. Any valid token sees them, because etcd's
+    users have no permissions for nodes. An anonymous caller needs node:read. Raises: DeniedError for an
+    invalid token, so that the client logs in again and keeps its endpoints."""
+    cluster = caller.cluster
+    if not (peers := await cluster.endpoints.peers()):
+        return []
+    authorizer = await caller.authorizer()
+    rules = cluster.authorizers.rules_of(caller.token)
+    is_authenticated = rules is not None and bool(rules.accessor)
+    visible = [peer for peer in peers if is_authenticated or authorizer.sees(peer.node)]
+    addresses = [address for server in cluster.servers for address in (server.client_address, server.client_name)]
+    hosts = {address.rpartition(":")[0].strip("[]") for address in addresses if address}
+    has_access_control = cluster.authorizers.enabled is not False
+    usable = usable_peers(visible, hosts, is_local_client=not caller.host, has_access_control=has_access_control)
+    return [peer.url for peer in usable]
+
+
+def _member(server: ServerInfo, urls: list[str]) -> Message:
     return wire.Member(
         ID=number_of(server.id),
         name=server_name(server.id),
         peerURLs=[f"tcp://{server.raft_address}"],
-        clientURLs=[url],
+        clientURLs=urls,
         isLearner=not server.voter,
     )
 

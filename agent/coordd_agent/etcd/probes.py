@@ -63,7 +63,9 @@ class Probes:
         """Return why a check fails, or "" if it passes."""
         if check == _SERIALIZABLE:
             return "" if self.cluster.connected() else "the agent reaches no server"
-        return "" if await self.cluster.health.answers() else "the agent reaches no leader"
+        if not await self.cluster.health.answers():
+            return "the agent reaches no leader"
+        return "the cluster has not enabled the key history yet" if self.cluster.health.is_starting else ""
 
     def body_limit(self, incoming: Incoming) -> int:
         return self.others.body_limit(incoming) if self.others is not None else 0

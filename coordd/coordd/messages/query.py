@@ -62,6 +62,9 @@ class ListNodes(Wire, frozen=True, tag="qn"):
     only_index: bool = False
     address: str = ""
     """Return only the nodes with this address. An older server ignores this."""
+    later: tuple[tuple[str, str], ...] = ()
+    """Return only the nodes that have at least one of these later fields, each given as name and
+    value. An older server ignores this."""
 
 
 class NodeCatalog(Wire, frozen=True, tag="qo"):

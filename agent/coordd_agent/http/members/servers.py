@@ -161,9 +161,13 @@ async def _peers(request: Request) -> Answer[list[str]]:
 
 
 async def _ready(request: Request) -> Answer[str]:
-    if request.agent.local.syncer.is_taken_in:
-        return Answer("ready")
-    return Answer("the cluster has not taken this agent in yet: the agent's log says why", status=503)
+    syncer = request.agent.local.syncer
+    if not syncer.is_taken_in:
+        return Answer("the cluster has not taken this agent in yet: the agent's log says why", status=503)
+    # An agent that restarts while no server is reachable stays ready: it answers from its cache.
+    if syncer.was_held and request.agent.figures().get("etcd_ready") is False:
+        return Answer("the cluster has not enabled the key history for etcd's API yet", status=503)
+    return Answer("ready")
 
 
 ENDPOINTS = (

@@ -1,0 +1,46 @@
+"""Enables the key history when the agent starts. Without it, the cluster refuses etcd's key operations."""
+
+import asyncio
+from collections.abc import Callable
+
+from coordd.client.request_types import write_body, written
+from coordd.errors import CoorddError, DeniedError
+from coordd.messages.keyspace import SetHistory
+from coordd.pause import Pause
+from coordd_agent.etcd.caller import REQUEST_S, Backend
+
+_MIN_RETRY_S, _MAX_RETRY_S = 0.05, 2.0
+
+
+async def enable_history(cluster: Backend, is_enrolling: Callable[[], bool]) -> None:
+    """Retry until the cluster agrees, as it does once all servers support the history. An operator's
+    decision about the history stays. Nothing is sent while the agent waits for its first token.
+
+    Readiness probes fail until then, and requests wait during the first `REQUEST_S`. An agent whose
+    token is denied counts as ready: it can't tell whether the history is on, and clients have their own.
+    """
+    timer = asyncio.get_running_loop().call_later(REQUEST_S, cluster.prepared.set)
+    backoff = Pause(_MIN_RETRY_S, _MAX_RETRY_S)
+    try:
+        while is_enrolling() or not await _try_to_enable(cluster):  # noqa: ASYNC110  the cluster sends no notice
+            await asyncio.sleep(backoff.spread())
+    finally:
+        timer.cancel()
+
+
+async def _try_to_enable(cluster: Backend) -> bool:
+    command = write_body(SetHistory(first_use=True))
+    try:
+        written(await cluster.requests.write(command, cluster.own_token(), REQUEST_S))
+    except DeniedError:
+        _set_ready(cluster)
+        return False
+    except CoorddError:
+        return False
+    _set_ready(cluster)
+    return True
+
+
+def _set_ready(cluster: Backend) -> None:
+    cluster.health.is_starting = False
+    cluster.prepared.set()
