@@ -3,17 +3,21 @@
 import asyncio
 import hashlib
 import tempfile
+import zlib
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from typing import IO, Any
+
+import msgspec
 
 from coordd.backups.archive_file import ArchiveWriter, fill_up
 from coordd.client.archives import save
 from coordd.client.request_types import Ask, expect
 from coordd.client.with_tasks.run import follow_async
+from coordd.errors import ConflictError, DeniedError, HistoryOffError
 from coordd.messages.archive import ArchiveInfo
 from coordd.messages.client import Info, InfoRequest, Ok, ServerInfo, TransferRequest
-from coordd.messages.keyspace import GetHistory, HistoryInfo
+from coordd.messages.keyspace import GetHistory, HistoryInfo, ReadRange
 from coordd.types import server_name
 from coordd_agent.etcd.caller import Backend, Caller, number_of
 from coordd_agent.etcd.connection import wire
@@ -23,6 +27,7 @@ from coordd_agent.etcd.errors import NO_LEADER, PRECONDITION, UNIMPLEMENTED, Etc
 from coordd_agent.etcd.health import ANSWER_S
 from coordd_agent.etcd.method import Method
 from coordd_agent.etcd.protocol import value_of
+from coordd_agent.etcd.ranges import open_range
 
 VERSION = "3.5.24"
 """The etcd version that is reported to clients. kubeadm 1.34 refuses lower ones, and Kubernetes' API
@@ -144,7 +149,21 @@ async def _hash_of_all(caller: Caller, request: Message) -> Message:
 
 
 async def _hash_of_keys(caller: Caller, request: Message) -> Message:
+    """Hash the keys at a revision, or at the current one for 0. If one range can't read all keys (the
+    caller lacks permission, groups hold some, or the history is off), 0 gets the hash of the state."""
     header, digest, compacted = await _hash(caller)
+    revision = max(request.revision, 0)
+    try:
+        cursor, first, header.revision = await open_range(caller, ReadRange("", "", revision=revision))
+    except (DeniedError, ConflictError, HistoryOffError):
+        if revision:
+            raise
+    else:
+        digest = 0
+        async for page in cursor.pages(first):
+            for pair in page.pairs:
+                fields = (pair.key, pair.value, pair.create_index, pair.modify_index, pair.version)
+                digest = zlib.crc32(msgspec.msgpack.encode(fields), digest)
     return wire.HashKVResponse(header=header, hash=digest, compact_revision=compacted)
 
 

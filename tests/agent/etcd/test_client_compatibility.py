@@ -8,7 +8,9 @@ from typing import cast
 
 import pytest
 
+from coordd.access.sealing import hash_of
 from coordd.errors import NoLeaderError
+from coordd.messages.command import AclPutPolicy, AclPutToken
 from coordd_agent.etcd import health
 from coordd_agent.etcd.caller import Caller
 from coordd_agent.etcd.connection import wire
@@ -145,3 +147,31 @@ async def test_grpc_health_watch_sends_the_status_and_stays_open(etcd: Etcd, ser
         assert (await anext(responses)).SerializeToString() == response
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(anext(responses), 0.01)
+
+
+async def test_hash_of_a_revision_does_not_change_with_later_writes(etcd: Etcd) -> None:
+    for key in (b"a", b"b\xff", b"c"):  # more than one page
+        await etcd.call("Put", key=key, value=b"1" * 700_000)
+    first = await etcd.call("HashKV")
+    await etcd.call("Put", key=b"c", value=b"2")
+    assert (await etcd.call("HashKV")).hash != first.hash
+    assert (await etcd.call("HashKV", revision=first.header.revision)).hash == first.hash
+
+
+async def test_hash_of_a_compacted_or_future_revision_is_refused(etcd: Etcd) -> None:
+    old, new = [(await etcd.call("Put", key=b"a")).header.revision for _ in range(2)]
+    await etcd.call("Compact", revision=new)
+    with pytest.raises(EtcdError, match="has been compacted"):
+        await etcd.call("HashKV", revision=old)
+    with pytest.raises(EtcdError, match="future revision"):
+        await etcd.call("HashKV", revision=new + 100)
+
+
+async def test_operator_without_key_permissions_gets_only_the_current_hash(etcd: Etcd) -> None:
+    root = await enable_auth(etcd)
+    etcd.state.world.done(AclPutPolicy("operator", '{"operator": "read"}'))
+    etcd.state.world.done(AclPutToken("operator", hash_of("operator"), policies=("operator",)))
+    revision = (await etcd.call("Put", root, key=b"a")).header.revision
+    assert (await etcd.call("HashKV", "operator")).hash == (await etcd.call("Hash", "operator")).hash
+    with pytest.raises(EtcdError, match="permission denied"):
+        await etcd.call("HashKV", "operator", revision=revision)
