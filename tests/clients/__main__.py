@@ -8,15 +8,19 @@ import argparse
 import subprocess
 import sys
 import time
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 from tests.clients import (
     consul_cli,
     containers,
     etcd,
+    kubeadm,
     kubernetes,
     kubernetes_cluster,
     kubernetes_day,
+    kubernetes_large,
     lowest_versions,
     move,
     npm,
@@ -24,11 +28,14 @@ from tests.clients import (
     prometheus,
     proxies,
     py_consul,
+    rabbitmq,
+    seaweedfs,
     tooz,
+    vault,
 )
 from tests.clients.packages import LEFT_OUT, LeftOutError
 
-CLIENTS = {
+CLIENTS: dict[str, Callable[[], bool]] = {
     "py-consul": py_consul.run,
     "tooz": tooz.run,
     "consul": consul_cli.run,
@@ -39,16 +46,23 @@ CLIENTS = {
     "kubernetes": kubernetes.run,
     "kubernetes-cluster": kubernetes_cluster.run,
     "kubernetes-day": kubernetes_day.run,
+    "kubernetes-large": kubernetes_large.run,
+    "kubeadm": kubeadm.run,
     "npm": npm.run,
     "prometheus": prometheus.run,
     "prometheus-catalog": prometheus.run_catalog,
     "traefik": proxies.run_traefik,
     "caddy": proxies.run_caddy,
     "patroni": patroni.run,
+    "vault-consul": partial(vault.run, "consul"),
+    "vault-etcd": partial(vault.run, "etcd"),
+    "rabbitmq-consul": partial(rabbitmq.run, "consul"),
+    "rabbitmq-etcd": partial(rabbitmq.run, "etcd"),
+    "seaweedfs": seaweedfs.run,
     "containers": containers.run,
     "lowest-versions": lowest_versions.run,
 }
-LONG = {"patroni", "containers", "kubernetes-cluster", "kubernetes-day"}
+LONG = {"patroni", "containers", "kubernetes-cluster", "kubernetes-day", "kubernetes-large"}
 """Run only if they are named."""
 AT_ONCE = 3
 WORKS, FAILED = range(2)

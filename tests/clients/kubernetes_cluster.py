@@ -27,7 +27,7 @@ from tests.integration.cluster import wait_for
 from tests.running.needs import is_there
 from tests.support.ports import own_ports
 
-__all__ = ["installed", "run"]
+__all__ = ["ISOLATED_ADDRESS", "installed", "run", "run_isolated", "storage"]
 
 NEEDS = (
     "root",
@@ -48,6 +48,8 @@ IMAGE, NEXT_IMAGE, PAUSE = "localhost/coordd-tests:1", "localhost/coordd-tests:n
 GROUP = "coordd-tests"
 """The control group of all pods."""
 PATIENCE_S = 300.0
+ISOLATED_ADDRESS = "10.199.0.1"
+"""A second address of the loopback interface in `run_isolated`."""
 COMPLAINTS = (
     r".*(?:RequestWatchProgress feature|Cache consistency check error|compact failed|etcdserver:|desc = coordd:).*"
 )
@@ -203,7 +205,7 @@ class Node:
 
 
 @contextmanager
-def storage() -> Iterator[list[str]]:
+def storage(host: str = "127.0.0.1") -> Iterator[list[str]]:
     """A server with access control, and two agents with etcd's API. Yields what the API server is told of them."""
     with Cluster() as cluster:
         files = cluster.folder
@@ -221,12 +223,12 @@ def storage() -> Iterator[list[str]]:
         ctl("acl", "token", "create", "--policy", "kubernetes", "--out", users / "kube-apiserver")
         ctl("acl", "token", "create", "--policy", "agents", "--out", files / "agent")
         ctl("tls", "ca", "create", "--dir", files)
-        ctl("tls", "cert", "create", "host", "--ip", "127.0.0.1", "--dir", files)
+        ctl("tls", "cert", "create", "host", "--ip", host, "--dir", files)
         ctl("tls", "cert", "create", "kube-apiserver", "--client", "--dir", files)
         agents, addresses = [AgentProcess(cluster, name) for name in ("a", "b")], []
         for agent in agents:
             agent.configure(f'token_file = "{files / "agent"}"')
-            addresses.append(f"127.0.0.1:{own_ports(1)[0]}")
+            addresses.append(f"{host}:{own_ports(1)[0]}")
             with (agent.folder / "agent.toml").open("a") as settings:
                 settings.write(
                     f'[etcd]\naddress = "{addresses[-1]}"\ntls = true\nusers_dir = "{users}"\nprogress_s = 5\n'
@@ -342,6 +344,18 @@ def installed() -> Path:
         create = ["micromamba", "create", "--quiet", "--yes", "--channel", "conda-forge"]
         subprocess.run([*create, "--prefix", PROGRAMS.parent, *packages], check=True)
     return PROGRAMS
+
+
+def run_isolated(module: str, *arguments: str) -> bool:
+    """Run a module that uses Kubernetes' programs, in network and process namespaces of its own.
+    Return whether it succeeds. Raises: LeftOutError."""
+    if not (is_there("mounts") and is_there("micromamba") and is_there("ip")):
+        raise LeftOutError(f"{module} needs root, micromamba and ip")
+    installed()
+    unshare = ["unshare", "--net", "--pid", "--fork", "--mount-proc", "--kill-child"]
+    script = f'ip link set lo up && ip address add {ISOLATED_ADDRESS}/32 dev lo && exec "$@"'
+    command = [*unshare, "sh", "-c", script, "sh", sys.executable, "-m", module, *arguments]
+    return not subprocess.run(command, check=False).returncode
 
 
 def run() -> bool:

@@ -22,11 +22,9 @@ from typing import Any
 
 from coordd.processes.children import free_ports
 from tests.bench.api_server import MAPS, TOKEN, Client, api_server
-from tests.clients.kubernetes_cluster import COMPLAINTS, installed
-from tests.clients.packages import LeftOutError
+from tests.clients.kubernetes_cluster import COMPLAINTS, installed, run_isolated
 from tests.integration.agents import AgentProcess
 from tests.integration.cluster import PATIENCE, ServerCluster, wait_for
-from tests.running.needs import is_there
 
 __all__ = ["run"]
 
@@ -88,7 +86,6 @@ class Programs:
 
 
 def _inside(seconds: float) -> None:
-    subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
     with tempfile.TemporaryDirectory() as name, ServerCluster(Path(name) / "servers") as cluster, ExitStack() as stack:
         cluster.bootstrap()
         folder, addresses = Path(name), []
@@ -98,7 +95,7 @@ def _inside(seconds: float) -> None:
                 settings.write(f'[etcd]\naddress = "{addresses[-1]}"\nprogress_s = 5\n')
             agent.start()
             stack.callback(agent.kill)
-        port = stack.enter_context(api_server(",http://".join(addresses), folder))
+        port = stack.enter_context(api_server(["--etcd-servers=http://" + ",http://".join(addresses)], folder))
         at = {"server": f"https://127.0.0.1:{port}", "insecure-skip-tls-verify": True}
         user = {"clusters": [{"name": "c", "cluster": at}], "users": [{"name": "u", "user": {"token": TOKEN}}]}
         context = {"contexts": [{"name": "x", "context": {"cluster": "c", "user": "u"}}], "current-context": "x"}
@@ -139,12 +136,7 @@ def _inside(seconds: float) -> None:
 
 
 def run(seconds: float = 600) -> bool:
-    if not (is_there("root") and is_there("micromamba")):
-        raise LeftOutError("the day of controllers needs root and micromamba")
-    installed()
-    own = ["unshare", "--net", "--pid", "--fork", "--mount-proc", "--kill-child"]
-    command = [*own, sys.executable, "-m", "tests.clients.kubernetes_day", str(seconds), "inside"]
-    return not subprocess.run(command, check=False).returncode
+    return run_isolated("tests.clients.kubernetes_day", str(seconds), "inside")
 
 
 if __name__ == "__main__":

@@ -12,6 +12,7 @@ __all__ = [
     "FOLDER",
     "LEFT_OUT",
     "LeftOutError",
+    "conda_programs",
     "debian_program",
     "environment",
     "libraries",
@@ -79,6 +80,26 @@ def source(python: Path, name: str, version: str) -> Path:
     with tarfile.open(archive) as opened:
         opened.extractall(FOLDER, filter="data")
     return folder
+
+
+def conda_programs(name: str, *packages: str) -> Path:
+    """Install packages from conda-forge, and return the directory of their programs.
+
+    Raises: LeftOutError without micromamba.
+    """
+    prefix = FOLDER / f"conda-{name}"
+    marker = prefix / "packages.txt"
+    FOLDER.mkdir(parents=True, exist_ok=True)
+    with (FOLDER / f"conda-{name}.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # clients that share a package run in parallel
+        if not marker.exists() or marker.read_text().split() != list(packages):
+            if shutil.which("micromamba") is None:
+                raise LeftOutError(f"{name} needs micromamba")
+            shutil.rmtree(prefix, ignore_errors=True)
+            create = ["micromamba", "create", "--quiet", "--yes", "--override-channels", "--channel", "conda-forge"]
+            subprocess.run([*create, "--prefix", prefix.resolve(), *packages], check=True)
+            marker.write_text("\n".join(packages))
+    return prefix / "bin"
 
 
 def debian_program(name: str, release: str = "", package: str = "") -> Path:
