@@ -1,0 +1,163 @@
+"""The history of a run: requests, responses and their times on one monotonic clock.
+
+Keys are strings with one character for each byte, so they sort as etcd sorts them. A range is
+`[key, end)`, or the single key if `end` is empty.
+"""
+
+from typing import Literal, TypeAlias
+
+from msgspec import Struct
+
+
+class KeyValue(Struct, frozen=True):
+    key: str
+    value: str
+    create_revision: int
+    mod_revision: int
+    version: int
+
+
+class Get(Struct, frozen=True, tag=True):
+    key: str
+    end: str = ""
+    revision: int = 0
+    """0 reads the current state."""
+
+
+class Put(Struct, frozen=True, tag=True):
+    key: str
+    value: str
+
+
+class Delete(Struct, frozen=True, tag=True):
+    key: str
+    end: str = ""
+
+
+Action: TypeAlias = Get | Put | Delete
+
+
+class Compare(Struct, frozen=True):
+    """True if the key has this `mod_revision`, which is 0 for a missing key."""
+
+    key: str
+    mod_revision: int
+
+
+class Request(Struct, frozen=True, repr_omit_defaults=True):
+    """A transaction. One with a single action and no comparison is sent as a plain call."""
+
+    success: tuple[Action, ...]
+    failure: tuple[Action, ...] = ()
+    compares: tuple[Compare, ...] = ()
+    serializable: bool = False
+
+
+class Response(Struct, frozen=True):
+    revision: int
+    results: tuple[tuple[KeyValue, ...], ...]
+    """For each action, the keys that it read, replaced or deleted."""
+    succeeded: bool = True
+
+
+Failure: TypeAlias = Literal["compacted", "future", "unknown"]
+
+
+class Operation(Struct, frozen=True):
+    endpoint: int
+    start: float
+    end: float
+    request: Request
+    outcome: Response | Failure
+    """After "unknown", a write may take effect at any later time, or never."""
+
+    def __str__(self) -> str:
+        outcome = f"revision {self.outcome.revision}" if isinstance(self.outcome, Response) else self.outcome
+        return f"{self.request} at endpoint {self.endpoint}, {self.start:.4f} to {self.end:.4f} s, returned {outcome}"
+
+
+class Compaction(Struct, frozen=True):
+    start: float
+    revision: int
+    acknowledged: bool = True
+
+
+class Event(Struct, frozen=True):
+    revision: int
+    key: str
+    current: KeyValue | None
+    """None for a deletion."""
+    previous: KeyValue | None = None
+
+
+class Delivery(Struct, frozen=True):
+    """A response as the owner of a watch gets it. One without events reports progress."""
+
+    time: float
+    revision: int
+    events: tuple[Event, ...] = ()
+    fragments: int = 1
+    broadcast: bool = False
+    """Whether it answers a progress request, and so applies to all watches of the stream."""
+
+
+class WatchRequest(Struct, frozen=True):
+    key: str
+    end: str = ""
+    start_revision: int = 0
+    """0 starts after the revision of the response that confirms the watch."""
+    prev_kv: bool = False
+    no_put: bool = False
+    fragment: bool = False
+    progress_notify: bool = False
+
+
+class Watch(Struct):
+    request: WatchRequest
+    requested_at: float = 0.0
+    resumed: bool = False
+    """Whether it continues a watch of an earlier stream."""
+    created_revision: int | None = None
+    deliveries: list[Delivery] = []
+    compact_revision: int = 0
+    cancel_reason: str | None = None
+    """Set if the server canceled the watch."""
+    must_reach: int = 0
+    """The client waited for all events up to this revision."""
+
+    @property
+    def first_revision(self) -> int:
+        """Return the lowest revision that belongs to the watch, or 0 if that is not known yet."""
+        return self.request.start_revision or (0 if self.created_revision is None else self.created_revision + 1)
+
+    @property
+    def events(self) -> list[Event]:
+        return [event for delivery in self.deliveries for event in delivery.events]
+
+    @property
+    def next_revision(self) -> int:
+        """Return the start revision with which a client resumes the watch."""
+        if not self.deliveries:
+            return self.first_revision
+        last = self.deliveries[-1]
+        return max(self.first_revision, (last.events[-1].revision if last.events else last.revision) + 1)
+
+
+class Stream(Struct):
+    endpoint: int
+    watches: list[Watch] = []
+    status: str = ""
+    """The name of the gRPC code with which the stream failed, or "" if the client closed it."""
+
+
+class History(Struct):
+    operations: list[Operation] = []
+    streams: list[Stream] = []
+    compactions: list[Compaction] = []
+    changes: list[Event] = []
+    """The change log: all events of all keys, from an empty store to the end of the run."""
+    faults: list[tuple[float, str]] = []
+
+    @property
+    def watches(self) -> list[Watch]:
+        return [watch for stream in self.streams for watch in stream.watches]
