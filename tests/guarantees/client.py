@@ -105,6 +105,10 @@ class Dispatcher:
         self.active: dict[int, Watch] = {}
         self._fragments: list[Message] = []
 
+    @property
+    def is_collecting_fragments(self) -> bool:
+        return bool(self._fragments)
+
     def receive(self, response: Message, now: float) -> None:
         if response.created or response.canceled:
             self._fragments = []

@@ -273,8 +273,8 @@ class Workload:
 async def _read_slowly(stream: WatchStream, random: Random) -> None:
     """Read until the stream ends, with pauses during which responses pile up at the server."""
     while await stream.read():
-        if random.random() < 0.005:
-            await asyncio.sleep(0.3)
+        if random.random() < (0.5 if stream.is_collecting_fragments else 0.002):
+            await asyncio.sleep(0.15)
 
 
 async def _race(seconds: float, *work: Coroutine[None, None, None]) -> None:
