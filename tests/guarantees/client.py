@@ -206,8 +206,8 @@ def _encode_action(action: Action, *, serializable: bool = False) -> tuple[str, 
             return "range", wire.RangeRequest(
                 key=key, range_end=_encode_key(end), revision=revision, serializable=serializable
             )
-        case Put(_, value):
-            return "put", wire.PutRequest(key=key, value=_encode_value(value), prev_kv=True)
+        case Put(_, value, prev_kv):
+            return "put", wire.PutRequest(key=key, value=_encode_value(value), prev_kv=prev_kv)
         case Delete(_, end):
             return "delete_range", wire.DeleteRangeRequest(key=key, range_end=_encode_key(end), prev_kv=True)
 

@@ -27,6 +27,7 @@ class Get(Struct, frozen=True, tag=True):
 class Put(Struct, frozen=True, tag=True):
     key: str
     value: str
+    prev_kv: bool = True
 
 
 class Delete(Struct, frozen=True, tag=True):
@@ -56,7 +57,7 @@ class Request(Struct, frozen=True, repr_omit_defaults=True):
 class Response(Struct, frozen=True):
     revision: int
     results: tuple[tuple[KeyValue, ...], ...]
-    """For each action, the keys that it read, replaced or deleted."""
+    """For each action, the keys that it read or deleted, or replaced with `prev_kv`."""
     succeeded: bool = True
 
 

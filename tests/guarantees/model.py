@@ -52,8 +52,8 @@ class ChangeLog:
             match action:
                 case Get(key, end, past):
                     results.append(_select(self.state_at(past) if past else state, key, end))
-                case Put(key, value):
-                    results.append(_select(state, key, ""))
+                case Put(key, value, prev_kv):
+                    results.append(_select(state, key, "") if prev_kv else ())
                     created, version = (old.create_revision, old.version) if (old := state.get(key)) else (revision, 0)
                     events.append(_change(state, revision, key, KeyValue(key, value, created, revision, version + 1)))
                 case Delete(key, end):

@@ -121,7 +121,8 @@ class Workload:
     def _draw_request(self, random: Random, mod_revisions: dict[str, int], revision: int) -> Request:
         """`mod_revisions` and `revision` are the last that the client has seen."""
         key, second, third = random.sample(KEYS, 3)
-        put, other_put = Put(key, next(self._values)), Put(second, next(self._values))
+        prev_kv = random.random() < 0.5
+        put, other_put = Put(key, next(self._values), prev_kv), Put(second, next(self._values), prev_kv)
         keys = random.choice([(key, ""), *RANGES])
         past = max(0, revision - random.choice((0, 0, 5, 500)))
         compare = Compare(key, random.choice((mod_revisions.get(key, 0), mod_revisions.get(key, 0), 0)))
