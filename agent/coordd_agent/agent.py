@@ -151,7 +151,7 @@ class Agent:
         return client
 
     def _open_cache(self) -> None:
-        self._subscriptions = Subscriptions(self._client, self._spawn, self._authorizers.is_management)
+        self._subscriptions = Subscriptions(self._client, self._spawn, self._authorizers)
         self._cache = Cache(
             self._client,
             self._settings.cache,
@@ -380,7 +380,9 @@ class Agent:
         if self._audit is not None:
             answers = Audited(answers, self._audit)
         context = tls.context if tls is not None else None
-        return HttpServer(answers, settings, listener, context, self._authorizers.is_management)
+        return HttpServer(
+            answers, settings, listener, context, self._authorizers.is_management, accepted=self._authorizers.accepted
+        )
 
     def _browsers(self, settings: HttpSettings, tls: Certificates | None = None) -> Browsers:
         dns = self._settings.dns

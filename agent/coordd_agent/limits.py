@@ -10,6 +10,10 @@ import logging
 import time
 from collections import Counter
 from collections.abc import Callable
+from typing import Any
+
+from coordd.errors import BusyError
+from coordd.places import Caller, Places
 
 log = logging.getLogger(__name__)
 
@@ -44,3 +48,18 @@ class Refusals:
 
 REFUSALS = Refusals()
 record_refusal = REFUSALS.record
+
+
+class Quota(Places):
+    """`Places` whose refusals are recorded under the name `limit`."""
+
+    def __init__(self, limit: str, most: int, what: str, trusts: Callable[[Any], bool] = lambda name: False) -> None:
+        super().__init__(most, what, trusts)
+        self._limit = limit
+
+    def take(self, caller: Caller, count: int = 1, *, trusted: bool = False) -> None:
+        try:
+            super().take(caller, count, trusted=trusted)
+        except BusyError as error:
+            record_refusal(self._limit, f"{error.text} (limit: {self.most})")
+            raise

@@ -125,8 +125,8 @@ class Accepted:
     def __init__(self) -> None:
         self._tokens: OrderedDict[str | bytes, None] = OrderedDict()
 
-    def __contains__(self, token: str) -> bool:
-        return token_key(token) in self._tokens
+    def __contains__(self, token: object) -> bool:
+        return isinstance(token, str) and token_key(token) in self._tokens
 
     def add(self, token: str) -> None:
         if token in ("", "anonymous"):
@@ -149,6 +149,11 @@ class Held:
     def __init__(self, places: Places, caller: Caller) -> None:
         self._places, self._caller = places, caller
         self.count = 0
+
+    @property
+    def load(self) -> float:
+        """The fraction of all places that is in use, by any caller."""
+        return self._places.taken / self._places.most
 
     def take(self, count: int) -> None:
         """Take more places. Raises: BusyError."""

@@ -10,6 +10,7 @@ from coordd.errors import BusyError, NoLeaderError
 from coordd.messages.command import ServiceDefinition
 from coordd.messages.query import Coordinates, Health, ListCoordinates, Query, ServiceHealth
 from coordd.places import OverShareError
+from coordd_agent.access.authorizers import Authorizers
 from coordd_agent.cluster import cache as cache_module
 from coordd_agent.cluster import subscriptions as module
 from coordd_agent.cluster.cache import Cache
@@ -211,7 +212,10 @@ async def test_callers_leave_places_for_the_agent_and_no_token_takes_all(monkeyp
     monkeypatch.setattr(module, "MAX_FOR_CALLERS", 4)
     cluster = FakeCluster()
     async with running() as group, contextlib.AsyncExitStack() as stack:
-        subscriptions = Subscriptions(cluster, group.create_task)
+        authorizers = Authorizers(cluster)
+        authorizers.accept("greedy")
+        authorizers.accept("modest")
+        subscriptions = Subscriptions(cluster, group.create_task, authorizers)
 
         async def follow(name: str, token: str, *, own: bool = False) -> None:
             query = ServiceHealth(name)

@@ -38,9 +38,10 @@ class Own:
 @contextlib.asynccontextmanager
 async def asked() -> AsyncIterator[tuple[Requests, StateCluster, Subscriptions]]:
     cluster = StateCluster()
+    authorizers = Authorizers(cluster)
     async with running() as group:
-        subscriptions = Subscriptions(cluster, group.create_task)
-        requests = Requests(cluster, subscriptions, Authorizers(cluster), Own(), group.create_task)
+        subscriptions = Subscriptions(cluster, group.create_task, authorizers)
+        requests = Requests(cluster, subscriptions, authorizers, Own(), group.create_task)
         yield requests, cluster, subscriptions
 
 
@@ -221,9 +222,9 @@ async def test_callers_that_one_change_wakes_read_in_turn(monkeypatch: pytest.Mo
     async with running():
         cluster = Slow()
         shared = SharedReads(cluster)
-        woken = [asyncio.ensure_future(shared.read(Read(KvGet(f"{n}")), "", 5, woken=True)) for n in range(5)]
+        woken = [shared.join(Read(KvGet(f"{n}")), "", 5, woken=True).future() for n in range(5)]
         await eventually(lambda: reads(cluster) == 2)
-        other = asyncio.ensure_future(shared.read(Read(ListNodes()), "", 5))
+        other = shared.join(Read(ListNodes()), "", 5).future()
         await eventually(lambda: cluster.bodies[-1] == Read(ListNodes()))
         assert reads(cluster) == 3
         cluster.gate.set()
@@ -233,8 +234,9 @@ async def test_callers_that_one_change_wakes_read_in_turn(monkeypatch: pytest.Mo
 
 async def test_a_read_that_cannot_be_encoded_is_answered_with_an_error() -> None:
     shared = SharedReads(Distant(StateCluster(), "dc2"))
-    with pytest.raises(CoorddError, match="internal error"):
-        await asyncio.wait_for(shared.read(Read(KvGet("\ud800")), "", 5), 5)
+    error = await asyncio.wait_for(shared.join(Read(KvGet("\ud800")), "", 5).future(), 5)
+    assert isinstance(error, CoorddError)
+    assert "internal error" in str(error)
     assert len(shared) == 0
 
 

@@ -144,6 +144,11 @@ class Authorizers:
         finally:
             self._asking -= 1
 
+    def accept(self, token: str) -> None:
+        """Record that a server has served a request with this token."""
+        if self.enabled is not False:  # without access control, servers accept any token
+            self.accepted.add(token)
+
     def rules_of(self, token: str) -> TokenRules | None:
         """Return what a server has last said of this token, or None."""
         known = self._cached(token)

@@ -22,13 +22,12 @@ import msgspec
 
 from coordd.errors import DeniedError
 from coordd.messages.client import ServerInfo, View
-from coordd.messages.prepared_query import PreparedQueries
-from coordd.messages.query import Catalog, Coordinates, Health, ListCoordinates, Nodes, QueryResult
+from coordd.messages.query import Coordinates, ListCoordinates, QueryResult
 from coordd.pause import Pause
 from coordd_agent.access.authorizers import HELD_S
 from coordd_agent.cluster.client import ClusterClient
 from coordd_agent.cluster.distant import AnyQuery, follow
-from coordd_agent.cluster.subscriptions import StartTask
+from coordd_agent.cluster.subscriptions import StartTask, is_empty
 from coordd_agent.faults import answerable
 from coordd_agent.settings import CacheSettings
 
@@ -56,15 +55,7 @@ class _Entry:
 
     @property
     def absent(self) -> bool:
-        return _is_nothing(self.value)
-
-
-def _is_nothing(value: QueryResult | None) -> bool:
-    """Return whether the result is missing, or says that there is nothing."""
-    match value:
-        case None | Health(entries=()) | Catalog(entries=()) | Nodes(nodes=()) | PreparedQueries(queries=()):
-            return True
-    return False
+        return is_empty(self.value)
 
 
 class Cache:
@@ -141,7 +132,7 @@ class Cache:
         """Use results that were kept while the agent was away, until the servers send new ones."""
         self._contact_at = time.monotonic() - age_s
         for query, value in reversed(list(results.items())):
-            if query not in self._present and not _is_nothing(value):
+            if query not in self._present and not is_empty(value):
                 entry = self._present[query] = _Entry(query)
                 entry.value, entry.size, entry.received_at = value, len(_size.encode(value)), self._contact_at
                 self.bytes += entry.size
@@ -233,7 +224,7 @@ class Cache:
     def _take(self, entry: _Entry, view: View) -> None:
         if self._held:
             return
-        if view.filtered and _is_nothing(view.value) and not entry.absent and not self._trusted():
+        if view.filtered and is_empty(view.value) and not entry.absent and not self._trusted():
             # ACLs were switched on, or the token was deleted. The last result stays until there is
             # a valid token again. But a token that still sees some rows has rights, and gets what
             # they allow.

@@ -117,6 +117,7 @@ class Distant:
             found = request_types.expect(reply, ReadResult)
             yield View(0, found.index, index, found.value, found.filtered, found.index)
             index = found.index
+            del reply, found  # the value may be large, and the next result far away
 
 
 def follow(cluster: ClusterClient, query: AnyQuery, token: str | None) -> AsyncGenerator[View]:

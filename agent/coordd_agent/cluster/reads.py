@@ -72,13 +72,6 @@ class SharedReads:
     def __len__(self) -> int:
         return len(self._next) + self._all
 
-    async def read(self, body: Read, token: str, budget_s: float, *, woken: bool = False) -> ReadResult:
-        """Do the same as `join`, and wait for the result. Raises: RequestError."""
-        found = await self.join(body, token, budget_s, woken=woken).future()
-        if isinstance(found, CoorddError):
-            raise found.with_traceback(None)
-        return found
-
     def join(self, body: Read, token: str, budget_s: float, *, woken: bool = False) -> Later[ReadResult | CoorddError]:
         """Return the next read of this kind. `woken` says that the caller has waited for a change."""
         key = _Key(body.query, token, body.consistency, body.max_stale_ms)

@@ -13,9 +13,10 @@ from typing import TypeAlias
 from coordd.errors import BusyError, CoorddError, NotFoundError, RequestError
 from coordd.messages.client import Credit, Error, Ok, ReplyBody, Subscribe, Unsubscribe, View
 from coordd.pause import time_to_work
-from coordd.places import Places, Share
+from coordd.places import Share
 from coordd_agent.cluster.subscriptions import StartTask, Subscriptions
 from coordd_agent.faults import answerable
+from coordd_agent.limits import Quota
 
 MAX_SUBSCRIPTIONS = 1024
 """Limit for all programs together."""
@@ -82,7 +83,7 @@ class Relay:
         self._cluster = cluster
         self._start_task = start_task
         self._subscriptions: dict[Key, _Relayed] = {}
-        self._places = Places(MAX_SUBSCRIPTIONS, "subscriptions")
+        self._places = Quota("local_subscriptions", MAX_SUBSCRIPTIONS, "subscriptions")
 
     @property
     def programs(self) -> set[bytes]:

@@ -8,23 +8,38 @@ can be reached.
 
 A server lets one connection wait for some 16,000 different things. So callers get `places` for
 three quarters of them, and no token can take all of these. The rest is for the agent's own queries
-and for subscriptions that nobody follows any more.
+and for subscriptions that nobody follows any more. Another datacenter has smaller limits, because
+the server passes on fewer waiting reads.
 """
 
 import asyncio
 import contextlib
 import time
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 import msgspec
 
 from coordd.errors import CoorddError, TransportError
 from coordd.messages.client import View
-from coordd.messages.query import KvList, ListChecks, ListNodes, ServiceHealth
-from coordd.places import OF_TOKEN, Places
+from coordd.messages.prepared_query import PreparedQueries
+from coordd.messages.query import (
+    Catalog,
+    Health,
+    KvList,
+    KvPairs,
+    ListChecks,
+    ListNodes,
+    Nodes,
+    QueryResult,
+    ServiceHealth,
+)
+from coordd.places import Held
 from coordd.types import Index
+from coordd_agent.access.authorizers import Authorizers
+from coordd_agent.access.quotas import TokenQuota
 from coordd_agent.cluster.client import ClusterClient
 from coordd_agent.cluster.distant import AnyQuery, follow
 from coordd_agent.faults import answerable
@@ -33,12 +48,37 @@ StartTask = Callable[[Coroutine[None, None, None]], "asyncio.Task[None]"]
 
 LINGER_S, KEPT_S = 5.0, 600.0
 """How long a subscription is kept after its last use, and how long if it has answered `latest`."""
-_MAX_UNUSED, _MAX_UNUSED_BYTES = 2_048, 32 * 1024 * 1024
+MAX_UNUSED, _UNUSED_BYTES = 2_048, 16 * 1024
+"""Limit for subscriptions that nobody follows. A large one counts once for each `_UNUSED_BYTES`."""
 MAX_FOR_CALLERS = 12_288
 """Limit for the subscriptions that callers follow, together with their reads that wait at a server."""
+MAX_REMOTE = 1_792
+"""Limit for followed and unused subscriptions in one remote datacenter. A server passes on 2,048
+waiting reads for one connection, and the rest of them is for DNS."""
+QUERY_BYTES = 2 * 1024
+"""A waiting read counts once more for each so many bytes of its query and token."""
 
-_Key = tuple[AnyQuery, str]
 _size = msgspec.msgpack.Encoder()
+_NO_VALUE = KvPairs(())
+
+
+class _Key(NamedTuple):
+    query: AnyQuery
+    token: str
+    index_only: bool = False
+    """Whether results are stored without their values, which blocking reads do not use."""
+
+
+def encoded_size(message: object) -> int:
+    return len(_size.encode(message))
+
+
+def is_empty(value: QueryResult | None) -> bool:
+    """Return whether the result is missing, or says that there is nothing."""
+    match value:
+        case None | Health(entries=()) | Catalog(entries=()) | Nodes(nodes=()) | PreparedQueries(queries=()):
+            return True
+    return False
 
 
 @dataclass(slots=True, eq=False)
@@ -53,8 +93,10 @@ class _Shared:
     is_kept: bool = False
     """Whether it has answered `latest`."""
     unused_at: float = 0.0
+    held: Held | None = None
+    """The quota that the subscription uses while callers follow it."""
     size: int = 0
-    """Size in bytes of the result `sized`, if it was computed."""
+    """Size in bytes of the key and the result `sized`, or 0 if it was not computed."""
     sized: View | None = None
 
     def wake(self) -> None:
@@ -78,19 +120,69 @@ class _Shared:
                 self.waiters.pop(waiter, None)
 
 
+class _Group(NamedTuple):
+    token: str
+    """Empty for all unauthenticated callers."""
+    is_useful: bool
+    """Whether the results are kept for an outage, and are not empty."""
+
+    @property
+    def weight(self) -> int:
+        return (1 if self.token else 4) * (1 if self.is_useful else 4)
+
+
+class _Unused:
+    """The subscriptions that nobody follows, in groups by token. Eviction takes the oldest of the
+    largest group, so a flood of invented names or tokens evicts only its own entries."""
+
+    def __init__(self) -> None:
+        self.groups: dict[_Key, _Group] = {}
+        self.slots = 0
+        self._members: dict[_Group, OrderedDict[_Key, int]] = {}
+        self._weights: Counter[_Group] = Counter()
+
+    def add(self, key: _Key, group: _Group, size: int) -> None:
+        self.discard(key)
+        slots = 1 + size // _UNUSED_BYTES
+        self.groups[key] = group
+        self._members.setdefault(group, OrderedDict())[key] = slots
+        self._weights[group] += slots * group.weight
+        self.slots += slots
+
+    def discard(self, key: _Key) -> None:
+        if (group := self.groups.pop(key, None)) is None:
+            return
+        slots = self._members[group].pop(key)
+        self._weights[group] -= slots * group.weight
+        self.slots -= slots
+        if not self._members[group]:
+            del self._members[group], self._weights[group]
+
+    def victim(self) -> _Key:
+        return next(iter(self._members[max(self._weights, key=self._weights.__getitem__)]))
+
+
 class Subscriptions:
     """A slow follower misses results that were replaced meanwhile."""
 
     def __init__(
-        self, cluster: ClusterClient, start_task: StartTask, is_management: Callable[[str], bool] = lambda token: False
+        self,
+        cluster: ClusterClient,
+        start_task: StartTask,
+        authorizers: Authorizers | None = None,
+        *,
+        remote: bool = False,
     ) -> None:
-        self.places = Places(MAX_FOR_CALLERS, "different reads that wait for a change", is_management)
+        self._authorizers = authorizers or Authorizers(cluster)
+        followed, self._capacity = (
+            (MAX_REMOTE, MAX_REMOTE) if remote else (MAX_FOR_CALLERS, MAX_FOR_CALLERS + MAX_UNUSED)
+        )
+        what = "different reads that wait for a change"
+        self.places = TokenQuota("subscriptions", followed, what, self._authorizers, QUERY_BYTES)
         self._cluster = cluster
         self._start_task = start_task
         self._shared: dict[_Key, _Shared] = {}
-        self._unused: OrderedDict[_Key, _Shared] = OrderedDict()
-        """Subscriptions that nobody follows. The one that has been unused longest comes first."""
-        self._unused_bytes = 0
+        self._unused = _Unused()
         self._is_sweeping = False
         self._held = False
         self._connected_at = time.monotonic()
@@ -120,7 +212,10 @@ class Subscriptions:
         With `own` the agent itself asks. That takes no place from callers, and ends with its last
         use, because the agent keeps the result itself. Without a token, the agent's own counts.
         """
-        with self._following(query, self._cluster.token if token is None else token, own) as shared:
+        key = _Key(query, self._cluster.token if token is None else token)
+        if not own:
+            await self._authenticate(key)
+        with self._following(key, own) as shared:
             view = None
             while True:
                 view = await shared.after(view)
@@ -131,7 +226,7 @@ class Subscriptions:
 
     async def wait_past(self, query: AnyQuery, token: str, index: Index, known: Index = 0) -> View:
         """Wait until something that the query asks for has changed after `index`, and return the
-        result that says so. Raises: as `subscribe`.
+        result that says so, without its value. Raises: as `subscribe`.
 
         A result from a server of an earlier version only says that there may have been a change. A
         result from a state before `known` is returned at once.
@@ -139,7 +234,9 @@ class Subscriptions:
         if isinstance(query, KvList | ListChecks | ListNodes | ServiceHealth):
             # The result may be very large, and only its index counts here.
             query = msgspec.structs.replace(query, only_index=True)
-        with self._following(query, token) as shared:
+        key = _Key(query, token, index_only=True)
+        await self._authenticate(key)
+        with self._following(key) as shared:
             view = None
             while view is None or ((view.changed or view.index) <= index and view.index >= known):
                 view = await shared.after(view)
@@ -147,22 +244,27 @@ class Subscriptions:
 
     async def latest(self, query: AnyQuery, token: str) -> tuple[View, bool]:
         """Return the last result, and whether it was there before this call. Raises: as `subscribe`."""
-        with self._following(query, token) as shared:
+        key = _Key(query, token)
+        await self._authenticate(key)
+        with self._following(key) as shared:
             shared.is_kept = True
             hit = shared.view is not None
             return await shared.after(None), hit
 
+    async def _authenticate(self, key: _Key) -> None:
+        if key not in self._shared:
+            await self.places.authenticate(key.token, encoded_size(key.query))
+
     @contextlib.contextmanager
-    def _following(self, query: AnyQuery, token: str, own: bool = False) -> Iterator[_Shared]:
-        key, caller = (query, token), ((OF_TOKEN, token),)
-        shared = self._shared.get(key)
-        if not own and (shared is None or not shared.callers):
-            self.places.take(caller)
-        if shared is None:
-            shared = self._shared[key] = _Shared()
+    def _following(self, key: _Key, own: bool = False) -> Iterator[_Shared]:
+        shared = self._shared.get(key) or _Shared()
+        if not own and shared.held is None:
+            shared.held = self.places.acquire(key.token, encoded_size(key.query))
+        if shared.task is None:
+            self._shared[key] = shared
+            self._evict()
             shared.task = self._start_task(self._follow(key, shared))
-        elif self._unused.pop(key, None) is not None:
-            self._unused_bytes -= shared.size
+        self._unused.discard(key)
         shared.followers += 1
         shared.callers += not own
         try:
@@ -170,50 +272,55 @@ class Subscriptions:
         finally:
             shared.followers -= 1
             shared.callers -= not own
-            if not own and not shared.callers:
-                self.places.leave(caller)
+            if not shared.callers and shared.held is not None:
+                self.places.release(shared.held)
+                shared.held = None
             if not shared.followers and self._shared.get(key) is shared:
-                self._leave(key, shared)
-                if own and not shared.is_kept and key in self._unused:
+                if own and not shared.is_kept:
                     self._end(key)
+                else:
+                    shared.unused_at = time.monotonic()
+                    self._keep(key, shared)
 
-    def _leave(self, key: _Key, shared: _Shared) -> None:
-        """Keep a subscription that nobody follows any more, and end the oldest of these if there are too many."""
-        shared.unused_at = time.monotonic()
-        if shared.is_kept and shared.sized is not shared.view:
-            shared.size, shared.sized = len(_size.encode(shared.view)), shared.view
-        self._unused[key] = shared
-        self._unused_bytes += shared.size
-        while len(self._unused) > _MAX_UNUSED or self._unused_bytes > _MAX_UNUSED_BYTES:
-            self._end(next(iter(self._unused)))
+    def _keep(self, key: _Key, shared: _Shared) -> None:
+        """Keep a subscription that nobody follows, or count its new result."""
+        view = shared.view
+        if not shared.size or shared.sized is not view:
+            shared.size, shared.sized = encoded_size((key, view)), view
+        token = key.token if key.token in self._authorizers.accepted else ""
+        is_useful = shared.is_kept and view is not None and not is_empty(view.value)
+        self._unused.add(key, _Group(token, is_useful), shared.size)
+        self._evict()
         if not self._is_sweeping:
             self._sweep()
+
+    def _evict(self) -> None:
+        while self._unused.slots > min(MAX_UNUSED, self._capacity - len(self.places)):
+            self._end(self._unused.victim())
 
     def _sweep(self) -> None:
         """End what was not used for long, unless no server answers: it could not be fetched again."""
         now = time.monotonic()
-        for key, shared in list(self._unused.items()) if self._cluster.connected else ():
+        for key in list(self._unused.groups) if self._cluster.connected else ():
+            shared = self._shared[key]
             if now - shared.unused_at >= (KEPT_S if shared.is_kept else LINGER_S):
                 self._end(key)
-        self._is_sweeping = bool(self._unused)
-        if self._unused:
+        self._is_sweeping = bool(self._unused.groups)
+        if self._is_sweeping:
             asyncio.get_running_loop().call_later(LINGER_S, self._sweep)
 
     def _end(self, key: _Key) -> None:
-        shared = self._unused.pop(key)
-        self._unused_bytes -= shared.size
-        del self._shared[key]
-        if shared.task is not None:
-            shared.task.cancel()
+        self._unused.discard(key)
+        if (task := self._shared.pop(key).task) is not None:
+            task.cancel()
 
     async def _follow(self, key: _Key, shared: _Shared) -> None:
-        query, token = key
         try:
-            async with contextlib.aclosing(follow(self._cluster, query, token)) as views:
+            async with contextlib.aclosing(follow(self._cluster, key.query, key.token)) as views:
                 async for view in views:
                     if not self._held:
-                        shared.view = view
-                        shared.wake()
+                        self._publish(key, shared, view)
+                    del view  # the value may be large, and the next result far away
             shared.error = TransportError("the subscription ended")
         except Exception as error:
             shared.error = answerable(error)
@@ -221,6 +328,13 @@ class Subscriptions:
             # The next caller begins a new subscription.
             if self._shared.get(key) is shared:
                 del self._shared[key]
-                if self._unused.pop(key, None) is not None:
-                    self._unused_bytes -= shared.size
+                self._unused.discard(key)
             shared.wake()
+
+    def _publish(self, key: _Key, shared: _Shared, view: View) -> None:
+        if shared.callers:
+            self._authorizers.accept(key.token)
+        shared.view = msgspec.structs.replace(view, value=_NO_VALUE) if key.index_only else view
+        shared.wake()
+        if not shared.followers and self._shared.get(key) is shared:
+            self._keep(key, shared)

@@ -41,9 +41,10 @@ from coordd.messages.keyspace import (
     ReadRange,
 )
 from coordd.messages.query import Query
-from coordd.places import OF_HOST, OF_TOKEN, Accepted, Held, Places
+from coordd.places import Accepted, Held, Places
 from coordd.types import Index
 from coordd_agent.access.authorizers import Authorizers
+from coordd_agent.access.quotas import memory_caller
 from coordd_agent.catalog.etcd_endpoint import EtcdEndpoint
 from coordd_agent.cluster.client import understood
 from coordd_agent.etcd import audited
@@ -54,6 +55,7 @@ from coordd_agent.etcd.health import Health
 from coordd_agent.etcd.pages import Page, Pages
 from coordd_agent.http.audit import Audit
 from coordd_agent.http.connection.rates import Rates, other_host
+from coordd_agent.limits import Quota
 from coordd_agent.requests.routing import Requests, time_left
 
 REQUEST_S = 7.0
@@ -107,7 +109,9 @@ class Backend:
         self.authorizers = authorizers
         self.default_token = default_token
         self.own_token = own_token
-        self.memory = Places(MAX_HELD_BYTES, "bytes of requests and replies", authorizers.is_management)
+        self.memory: Places = Quota(
+            "etcd_memory", MAX_HELD_BYTES, "bytes of requests and replies", authorizers.is_management
+        )
         self.prepared = asyncio.Event()
         """Requests wait for this after the agent's start (`history.py`)."""
         self.prepared.set()
@@ -129,10 +133,7 @@ class Backend:
     def hold(self, token: str, host: str) -> Held:
         """Return what counts the memory of a request. A token that was accepted before has a share
         of its own. `host` is "" for this one."""
-        of_host = ((OF_HOST, host),)
-        if token not in self.accepted:
-            return Held(self.memory, of_host)
-        return Held(self.memory, ((OF_TOKEN, token), *of_host) if host else ((OF_TOKEN, token),))
+        return Held(self.memory, memory_caller(token, host, self.accepted))
 
     def saw(self, revision: Index) -> None:
         self.revision = max(self.revision, revision)

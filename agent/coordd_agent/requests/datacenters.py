@@ -10,7 +10,7 @@ import time
 from typing import NamedTuple
 
 from coordd.client import request_types
-from coordd.errors import CoorddError
+from coordd.errors import BusyError, CoorddError
 from coordd.messages.client import Read, ReadResult, ServerInfo, Servers, ServersRequest
 from coordd.messages.prepared_query import PreparedQueryInfo
 from coordd.messages.query import Health, HealthEntry
@@ -20,10 +20,15 @@ from coordd_agent.cluster.client import ClusterClient
 from coordd_agent.cluster.distant import Distant, joined
 from coordd_agent.cluster.prepared_queries import failover_order, instances_query
 from coordd_agent.cluster.subscriptions import StartTask, Subscriptions
+from coordd_agent.faults import answerable
+from coordd_agent.later import Later
+from coordd_agent.limits import record_refusal
 from coordd_agent.requests.routing import Requests
 
 _FRESH_S = 30.0
 _LOOK_S = 5.0
+MAX_LOOKUPS = 64
+"""Concurrent lookups of names that the agent does not know yet. Anybody can invent them."""
 
 
 class Datacenter:
@@ -32,8 +37,8 @@ class Datacenter:
         self.servers: tuple[ServerInfo, ...] = ()
         self.looked_at = 0.0
         self._distant = Distant(cluster, name)
-        self.authorizers = Authorizers(self._distant)
-        subscriptions = Subscriptions(self._distant, start_task, self.authorizers.is_management)
+        self.authorizers = Authorizers(self._distant, remote=True)
+        subscriptions = Subscriptions(self._distant, start_task, self.authorizers, remote=True)
         self.requests = Requests(self._distant, subscriptions, self.authorizers, None, start_task)
 
     async def look(self) -> None:
@@ -59,15 +64,16 @@ class Datacenters:
         self._cluster = cluster
         self._start_task = start_task
         self._known: dict[str, Datacenter] = {}
+        self._lookups: dict[str, Later[Datacenter | CoorddError]] = {}
 
     async def find(self, name: str) -> Datacenter:
         """Raises: NoPathError if there is none or it can't be reached; RequestError."""
         there = self._known.get(name)
         if there is None:
-            there = Datacenter(name, self._cluster, self._start_task)
-            await there.look()
-            there = self._known.setdefault(name, there)
-        elif time.monotonic() - there.looked_at > _FRESH_S:
+            if isinstance(result := await self._lookup(name).future(), CoorddError):
+                raise result.with_traceback(None)
+            return result
+        if time.monotonic() - there.looked_at > _FRESH_S:
             there.looked_at = time.monotonic()
             self._start_task(self._look_again(there))
         return there
@@ -98,6 +104,26 @@ class Datacenters:
             if instances := chosen(query, health):
                 return found._replace(instances=instances)
         return found
+
+    def _lookup(self, name: str) -> Later[Datacenter | CoorddError]:
+        """Return the running lookup of a name, or start one. Raises: BusyError."""
+        if name not in self._lookups:
+            if len(self._lookups) >= MAX_LOOKUPS:
+                record_refusal("datacenter_lookups", f"{MAX_LOOKUPS} unknown datacenters are being looked up")
+                raise BusyError("too many unknown datacenters are being looked up; try again later")
+            self._lookups[name] = Later()
+            self._start_task(self._look_up(name))
+        return self._lookups[name]
+
+    async def _look_up(self, name: str) -> None:
+        there = Datacenter(name, self._cluster, self._start_task)
+        try:
+            await there.look()
+        except Exception as error:
+            self._lookups.pop(name).come(answerable(error))
+        else:
+            self._known[name] = there
+            self._lookups.pop(name).come(there)
 
     async def _look_again(self, there: Datacenter) -> None:
         try:

@@ -4,39 +4,55 @@ local socket and over HTTP.
 The agent answers what concerns its own services and checks, and sends everything else to the
 cluster with the caller's token. Reads are shared (`reads.py`). One that waits for a change waits in
 the agent, on a shared subscription.
+
+Beyond `MAX_REQUESTS`, the local socket and Consul's API refuse requests, and their clients retry.
+etcd's clients don't, so their requests wait in a queue (`Requests.queued`).
 """
 
 import asyncio
 import contextlib
+import copy
 import time
-from collections.abc import Callable
-from typing import NamedTuple, TypeAlias
+from collections.abc import Awaitable, Callable
+from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 from coordd.access.authorizer import ALLOW_ALL
 from coordd.client import request_types
 from coordd.errors import CoorddError, InvalidError, NoLeaderError, TimedOutError
-from coordd.messages.client import Body, Read, ReadResult, ReplyBody, Write
+from coordd.messages.client import Body, Read, ReadResult, ReplyBody, Write, Written
+from coordd.messages.command import Failure
 from coordd.messages.local import LocalBody
 from coordd.messages.query import Query, ResolveToken
 from coordd.pause import time_to_work
-from coordd.places import OF_TOKEN, Places
+from coordd.places import Held
 from coordd.types import Index
 from coordd_agent.access.authorizers import Authorizers
+from coordd_agent.access.quotas import TokenQuota
 from coordd_agent.cluster.client import ClusterClient
+from coordd_agent.cluster.distant import Distant
 from coordd_agent.cluster.reads import SharedReads
-from coordd_agent.cluster.subscriptions import StartTask, Subscriptions
+from coordd_agent.cluster.subscriptions import QUERY_BYTES, StartTask, Subscriptions, encoded_size
+from coordd_agent.faults import answerable
 from coordd_agent.later import Later
 from coordd_agent.requests.local_requests import LocalRequests
 
 MAX_REQUESTS = 1024
 """Limit for requests at the same time, not counting reads that wait for a change."""
+MAX_REMOTE_REQUESTS = 512
+"""The same for one remote datacenter: a server passes on no more for one connection."""
+MAX_SENT_FROM_QUEUE = 512
+"""The same for requests that wait in a queue instead of being refused."""
+_REQUEST_BYTES = 256 * 1024
+"""A request counts once more for each so many bytes."""
 MAX_WAITING = 20_000
+_MIN_BUDGET_S = 0.001
 LAG_S = 0.05
 """Pause before asking a server again that has not applied the change yet."""
 
 _LOOKS = 4
 """How often a server, which may be a little behind, is asked for its index before a cluster counts as another one."""
 
+T = TypeVar("T")
 AnyBody: TypeAlias = Body | LocalBody
 
 OF_THIS_HOST = "this concerns the agent's own host: ask for it without another datacenter"
@@ -48,6 +64,22 @@ def time_left(deadline: float) -> float:
     if left <= 0:
         raise TimedOutError("the request's time is over")
     return left
+
+
+def _unwrap(reply: T | CoorddError) -> T:
+    if isinstance(reply, CoorddError):
+        raise reply.with_traceback(None)
+    return reply
+
+
+async def _report(request: Awaitable[ReplyBody], then: Callable[[Any], None]) -> None:
+    """Call `then` with the request's reply or error."""
+    reply: ReplyBody | CoorddError
+    try:
+        reply = await request
+    except Exception as error:
+        reply = answerable(error)
+    then(reply)
 
 
 class Cached(NamedTuple):
@@ -68,8 +100,10 @@ class Requests:
         start_task: StartTask,
     ) -> None:
         """`own` answers what concerns this host, or is None for another datacenter."""
-        self._open = Places(MAX_REQUESTS, "requests at once", authorizers.is_management)
-        self._waits = Places(MAX_WAITING, "reads that wait for a change", authorizers.is_management)
+        maximum = MAX_REMOTE_REQUESTS if isinstance(cluster, Distant) else MAX_REQUESTS
+        self._open = TokenQuota("requests", maximum, "requests at once", authorizers, _REQUEST_BYTES)
+        self._waits = TokenQuota("waiting_reads", MAX_WAITING, "reads that wait for a change", authorizers, QUERY_BYTES)
+        self._queues = False
         self._cluster = cluster
         self._subscriptions = subscriptions
         self._reads = SharedReads(cluster)
@@ -84,67 +118,113 @@ class Requests:
     def waiting(self) -> int:
         return len(self._waits)
 
+    def queued(self) -> "Requests":
+        """Return a copy whose `ask` and `write` wait for a free slot instead of raising BusyError.
+        It has its own quota, so a long queue takes no slots from other APIs."""
+        other = copy.copy(self)
+        other._open = TokenQuota("queued_calls", MAX_SENT_FROM_QUEUE, "calls", self._authorizers, _REQUEST_BYTES)
+        other._queues = True
+        return other
+
     async def ask(self, body: AnyBody, token: str, budget_s: float, server: str = "") -> ReplyBody:
         """Answer a request within `budget_s`. `server` is the client address of the only one that
         can answer, if there is such a one. Raises: RequestError, or TransportError once the
         agent stops."""
         if isinstance(body, Read) and body.waits:
             return await self._wait(body, token, budget_s)
-        caller = ((OF_TOKEN, token),)
-        self._open.take(caller)
+        held, budget_s = await self._admit(body, token, budget_s)
+        if isinstance(body, Read):
+            shared = self._reads.join(body, token, budget_s)
+            shared.then(lambda reply: self._finish(held, token, reply))  # a read goes on if its caller is cancelled
+            return _unwrap(await shared.future())
         try:
             if isinstance(body, LocalBody):
                 if self._own is None:
                     raise InvalidError(OF_THIS_HOST)
                 return await self._own.answer(body, await self._authorizers.of(token), budget_s)
-            if isinstance(body, Read):
-                return await self._reads.read(body, token, budget_s)
-            return await self._cluster.ask(request_types.relay(body, token, budget_s, server))
+            reply = await self._cluster.ask(request_types.relay(body, token, budget_s, server))
+            self._accept(token, reply)
+            return reply
         finally:
-            self._open.leave(caller)
+            self._open.release(held)
 
     def join(self, body: Read, token: str, budget_s: float) -> Later[ReadResult | CoorddError]:
         """Do the same as `ask` for a read, without a task for each caller. Callers who share a read
         take one place together. Raises: BusyError, or TransportError once the agent stops."""
-        caller = ((OF_TOKEN, token),)
-        self._open.take(caller)
+        size = encoded_size(body)
+        if self._open.needs_lookup(token, size):
+            later: Later[ReadResult | CoorddError] = Later()
+            self._start_task(_report(self.ask(body, token, budget_s), later.come))
+            return later
+        held = self._open.acquire(token, size)
         known = len(self._reads)
         found = self._reads.join(body, token, budget_s)
         if len(self._reads) > known:
-            found.then(lambda _: self._open.leave(caller))
+            found.then(lambda reply: self._finish(held, token, reply))
         else:
-            self._open.leave(caller)
+            self._open.release(held)
         return found
 
     def post(self, body: Write, token: str, budget_s: float, then: Callable[[ReplyBody | CoorddError], None]) -> None:
         """Do the same as `ask` for a write, and call `then` with the answer or the error. Raises:
         BusyError, or TransportError once the agent stops; `then` is not called."""
-
-        def answered(reply: ReplyBody | CoorddError) -> None:
-            self._open.leave(caller)
-            then(reply)
-
-        caller = ((OF_TOKEN, token),)
-        self._open.take(caller)
-        try:
-            self._cluster.post(body, answered, token=token, timeout=budget_s)
-        except CoorddError:
-            self._open.leave(caller)
-            raise
+        size = len(body.command)
+        if self._open.needs_lookup(token, size):
+            self._start_task(_report(self.write(body, token, budget_s), then))
+        else:
+            self._post(self._open.acquire(token, size), body, token, budget_s, then)
 
     async def write(self, body: Write, token: str, budget_s: float) -> ReplyBody:
         """Do the same as `ask` for a write. If the caller is cancelled, the write goes on."""
+        held, budget_s = await self._admit(body, token, budget_s)
         answer: asyncio.Future[ReplyBody | CoorddError] = asyncio.get_running_loop().create_future()
-        self.post(body, token, budget_s, lambda reply: None if answer.done() else answer.set_result(reply))
-        if isinstance(reply := await answer, CoorddError):
-            raise reply.with_traceback(None)
-        return reply
+        self._post(held, body, token, budget_s, lambda reply: None if answer.done() else answer.set_result(reply))
+        return _unwrap(await answer)
 
     async def wait_there(self, body: Read, token: str, budget_s: float) -> ReplyBody:
         """Send a read that waits at a server, and tells what has changed. Raises: as `ask`."""
-        caller = ((OF_TOKEN, token),)
-        with self._waits.one(caller), self._subscriptions.places.one(caller):
+        size = encoded_size(body)
+        with contextlib.ExitStack() as stack:
+            for quota in (self._waits, self._subscriptions.places):
+                await quota.authenticate(token, size)
+                stack.callback(quota.release, quota.acquire(token, size))
             return await self._cluster.ask(request_types.relay(body, token, budget_s))
+
+    async def _admit(self, body: AnyBody, token: str, budget_s: float) -> tuple[Held, float]:
+        """Return the request's slots and its remaining time. Raises: BusyError, TimedOutError."""
+        size = len(body.command) if isinstance(body, Write) else encoded_size(body)
+        if not self._queues and not self._open.needs_lookup(token, size):
+            return self._open.acquire(token, size), budget_s
+        deadline = time.monotonic() + budget_s
+        if self._queues:
+            # Each kind of request has a lane, so keepalives and health probes don't wait for a burst of writes.
+            held = await self._open.wait(token, size, type(body.query if isinstance(body, Read) else body), budget_s)
+        else:
+            await self._open.authenticate(token, size)
+            held = self._open.acquire(token, size)
+        return held, max(_MIN_BUDGET_S, deadline - time.monotonic())
+
+    def _post(
+        self, held: Held, body: Write, token: str, budget_s: float, then: Callable[[ReplyBody | CoorddError], None]
+    ) -> None:
+        def answered(reply: ReplyBody | CoorddError) -> None:
+            self._finish(held, token, reply)
+            then(reply)
+
+        try:
+            self._cluster.post(body, answered, token=token, timeout=budget_s)
+        except BaseException:
+            self._open.release(held)
+            raise
+
+    def _finish(self, held: Held, token: str, reply: ReplyBody | CoorddError) -> None:
+        self._accept(token, reply)
+        self._open.release(held)
+
+    def _accept(self, token: str, reply: ReplyBody | CoorddError) -> None:
+        """Give the token its own share if the reply proves that it is valid."""
+        if type(reply) is ReadResult or (type(reply) is Written and type(reply.result) is not Failure):
+            self._authorizers.accept(token)
 
     async def cached(self, query: Query, token: str, budget_s: float) -> Cached:
         """Return what this token was last shown, even while no server can be reached. Raises: as
@@ -171,7 +251,11 @@ class Requests:
     async def _wait(self, body: Read, token: str, budget_s: float) -> ReadResult:
         """Wait for a change, then read anew: the subscription's result may be older than something
         that was acknowledged before the caller asked."""
-        with self._waits.one(((OF_TOKEN, token),)):
+        size = encoded_size(body)
+        await self._waits.authenticate(token, size)
+        held = self._waits.acquire(token, size)
+        read: Later[ReadResult | CoorddError] | None = None
+        try:
             loop = asyncio.get_running_loop()
             deadline = loop.time() + budget_s
             until = loop.time() + min(body.wait_ms / 1000, time_to_work(budget_s, share=0.2))
@@ -180,7 +264,8 @@ class Requests:
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout_at(until):
                         view = await self._subscriptions.wait_past(body.query, token, past, known)
-                found = await self._reads.read(body, token, deadline - loop.time(), woken=True)
+                read = self._reads.join(body, token, deadline - loop.time(), woken=True)
+                found = _unwrap(await read.future())
                 if found.index > body.index or loop.time() >= until:
                     return found
                 if view is not None and view.index < known:
@@ -191,6 +276,11 @@ class Requests:
                     past = view.index  # something else has changed: wait for the next view
                 else:
                     await asyncio.sleep(LAG_S)
+        finally:
+            if read is None:
+                self._waits.release(held)
+            else:  # a read goes on if its caller is cancelled
+                read.then(lambda _: self._waits.release(held))
 
     async def _is_of_another_cluster(self, index: Index, until: float) -> bool:
         """Return whether the servers have not reached this index. Then it is from a cluster that

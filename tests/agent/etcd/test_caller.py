@@ -22,6 +22,7 @@ from coordd.messages.keyspace import (
     ReadRange,
 )
 from coordd.places import OF_HOST, OF_TOKEN
+from coordd_agent.access.quotas import UNAUTHENTICATED
 from coordd_agent.etcd.caller import Backend, Caller
 from coordd_agent.etcd.errors import EtcdError
 from tests.agent.etcd.served import Etcd
@@ -103,7 +104,7 @@ async def test_invented_tokens_have_one_share_of_the_memory_together(etcd: Etcd)
     with pytest.raises(EtcdError):
         await etcd.call("Range", "invented", key=b"a")
     invented, another, root = (etcd.cluster.hold(one, "10.0.0.1")._caller for one in ("invented", "another", token))
-    assert invented == another == ((OF_HOST, "10.0.0.1"),)
+    assert invented == another == ((UNAUTHENTICATED, ""), (OF_HOST, "10.0.0.1"))
     assert {kind for kind, _ in root} == {OF_TOKEN, OF_HOST}
 
 

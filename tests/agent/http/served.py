@@ -310,8 +310,8 @@ class Served:
         world.done(SetNodeStatus(world.term, (NodeStatus("here", "passing", ""),)))
         self.agent = _About(self.cluster)
         self._tasks: set[asyncio.Task[None]] = set()
-        self.subscriptions = Subscriptions(self.cluster, self._start)
         authorizers = Authorizers(self.cluster)
+        self.subscriptions = Subscriptions(self.cluster, self._start, authorizers)
         self.requests = Requests(self.cluster, self.subscriptions, authorizers, self.agent.local, self._start)
         datacenters = self.agent.datacenters = JoinedDatacenters("dc1", self.cluster, self._start)
         self.application = Application(

@@ -17,7 +17,7 @@ from coordd_agent.etcd.method import Method
 from coordd_agent.etcd.probes import Probes
 from coordd_agent.http.audit import Audit
 from coordd_agent.http.connection.browsers import Browsers
-from coordd_agent.http.connection.server import HttpServer
+from coordd_agent.http.connection.server import HttpServer, for_etcd
 from coordd_agent.http.connection.tls import Certificates
 from coordd_agent.requests.routing import Requests
 from coordd_agent.settings import AgentSettings, HttpSettings
@@ -47,7 +47,7 @@ class Api:
         """`address` returns the one at which others reach this host."""
         self._authorizers = authorizers
         self._cluster = Backend(
-            requests,
+            requests.queued(),
             authorizers,
             own_token=lambda: tokens.agent,
             default_token=lambda: tokens.default,
@@ -70,7 +70,15 @@ class Api:
         calls = Calls(self._cluster, {method.name: method for method in METHODS}, answers)
         tls = certificates.context if certificates is not None else None
         speaks = partial(FirstBytes, calls, Probes(self._cluster, None))
-        return HttpServer(answers, limits, listener, tls, self._authorizers.is_management, speaks)
+        return HttpServer(
+            answers,
+            for_etcd(limits),
+            listener,
+            tls,
+            self._authorizers.is_management,
+            speaks,
+            self._authorizers.accepted,
+        )
 
     async def enable_history(self, is_enrolling: Callable[[], bool]) -> None:
         await history.enable_history(self._cluster, is_enrolling)

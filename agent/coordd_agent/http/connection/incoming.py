@@ -5,6 +5,7 @@ from typing import Any
 
 import msgspec
 
+from coordd.places import Caller
 from coordd_agent.http.connection.reply import Reply
 from coordd_agent.http.errors import HttpError
 from coordd_agent.http.parameters import parse_query
@@ -20,6 +21,8 @@ class Incoming(msgspec.Struct):
     body: bytes = b""
     held: int = 0
     """Bytes of the body, and of a large reply, that `BodyMemory` has counted for this request."""
+    holder: Caller = ()
+    """The shares against which `held` counts."""
     refusal: Reply | None = None
     """The reply to a request that was refused before it was read to its end."""
     keep_alive: bool = True

@@ -19,20 +19,22 @@ import contextlib
 import math
 import time
 from collections import deque
-from collections.abc import AsyncGenerator, Callable, Coroutine
+from collections.abc import AsyncGenerator, Callable, Container, Coroutine
 from copy import copy
 from typing import Protocol, cast
 
 import httptools
 
 from coordd.errors import BusyError
-from coordd.places import OF_HOST, Caller, OverShareError, Places
+from coordd.places import OverShareError
+from coordd_agent.access.quotas import memory_caller
 from coordd_agent.faults import answerable
 from coordd_agent.http.connection.incoming import Incoming
 from coordd_agent.http.connection.paths import path_of, with_ascii_line
 from coordd_agent.http.connection.rates import other_host
 from coordd_agent.http.connection.reply import Promised, Reply, plain
 from coordd_agent.later import Later
+from coordd_agent.limits import Quota
 
 MAX_HEAD_BYTES = 16 * 1024
 MAX_HEADERS = 100
@@ -51,26 +53,37 @@ MAX_LAST = 1024
 """Longest request in bytes that is remembered to be recognised."""
 MUCH_UNSENT = 64 * 1024
 """Replies that are larger count against `BodyMemory` until the client has read them."""
+PIPELINED_BYTES = 1024
+"""Memory that is counted, besides its head, for a request that waits behind another one. One read
+from a socket can hold thousands."""
 MAX_IGNORED_BYTES = 8 * 1024 * 1024
 """How much of a refused body is read beyond the limit, and thrown away. Many clients read no reply
 before they have sent everything."""
 
 
-class BodyMemory(Places):
+class BodyMemory(Quota):
     """Limits the memory that all connections together use for request bodies and large replies.
 
-    Bodies are counted before anybody has checked the request's token, so the shares are those of
-    hosts, not of tokens.
+    Bodies are counted before anybody has checked the request's token, so only a token that was
+    `accepted` earlier has a share of its own.
     """
 
-    def __init__(self, unbounded: Callable[[str], bool] = lambda token: False, most: int = 256 * 1024 * 1024) -> None:
-        super().__init__(most, "bytes of requests and replies")
+    def __init__(
+        self,
+        unbounded: Callable[[str], bool] = lambda token: False,
+        most: int = 256 * 1024 * 1024,
+        accepted: Container[str] = (),
+    ) -> None:
+        super().__init__("http_memory", most, "bytes of requests and replies")
         self._unbounded = unbounded
+        self._accepted = accepted
 
     def hold(self, incoming: Incoming, size: int) -> Reply | None:
         """Count `size` more bytes for the request. Returns the refusal if there is no room."""
+        if not incoming.held:
+            incoming.holder = memory_caller(incoming.token, other_host(incoming.address), self._accepted)
         try:
-            self.take(_caller(incoming), size, trusted=self._unbounded(incoming.token))
+            self.take(incoming.holder, size, trusted=self._unbounded(incoming.token))
         except BusyError as error:
             return plain(429 if isinstance(error, OverShareError) else 503, error.text)
         incoming.held += size
@@ -79,12 +92,8 @@ class BodyMemory(Places):
     def release(self, incoming: Incoming | None) -> None:
         """Give back all that is counted for the request. Nothing happens if that was done before."""
         if incoming is not None and incoming.held:
-            self.leave(_caller(incoming), incoming.held)
+            self.leave(incoming.holder, incoming.held)
             incoming.held = 0
-
-
-def _caller(incoming: Incoming) -> Caller:
-    return ((OF_HOST, other_host(incoming.address)),)
 
 
 class Answers(Protocol):
@@ -331,6 +340,10 @@ class Connection(asyncio.Protocol):
             incoming.body = self._parts[0] if len(self._parts) == 1 else b"".join(self._parts)
             self._parts = []
         self._size = 0
+        if self._ready and self._refusal is None and not self._deaf:
+            self._refusal = self._memory.hold(incoming, PIPELINED_BYTES + self._kept_bytes)
+            if self._refusal is not None:
+                self._memory.release(incoming)
         if self._refusal is not None:
             self._refuse(self._refusal)
         elif self._deaf:
