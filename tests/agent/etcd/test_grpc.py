@@ -24,7 +24,7 @@ from coordd.errors import NotFoundError
 from coordd_agent.etcd.caller import Backend, Caller
 from coordd_agent.etcd.connection import http2, wire
 from coordd_agent.etcd.connection.grpc import MAX_MESSAGE_BYTES, WHOLE_S, Calls
-from coordd_agent.etcd.connection.http2 import LOOK_S, MAX_HEAD_BYTES, MAX_RESETS_PER_S, MOST_STREAMS, WRITE_S, Http2
+from coordd_agent.etcd.connection.http2 import LOOK_S, MAX_HEAD_BYTES, WRITE_S, Http2
 from coordd_agent.etcd.connection.stream import MUCH_UNSENT
 from coordd_agent.etcd.errors import EtcdError
 from coordd_agent.etcd.method import Method
@@ -119,6 +119,10 @@ class Client:
         self.closed = True
 
     abort = close
+
+    def pause_reading(self) -> None: ...
+
+    def resume_reading(self) -> None: ...
 
     def is_closing(self) -> bool:
         return self.closed
@@ -348,38 +352,6 @@ async def test_headers_without_end_are_cut_off(client: Client) -> None:
     assert client.closed
 
 
-async def test_calls_that_are_given_up_at_once_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(http2, "time", SimpleNamespace(monotonic=lambda: 1.0))  # all in one second
-    client = Client()
-    for _ in range(MAX_RESETS_PER_S + 1):
-        number = client.begin("count")
-        client.client.reset_stream(number)
-    client.flush()
-    assert client.closed
-
-
-async def test_more_streams_than_allowed_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The client is not told how many are: it would let the next ones wait, for as long as watches last."""
-    monkeypatch.setattr(http2, "MOST_STREAMS", 3)
-    client = Client()
-    client.flush()
-    client.client.remote_settings.acknowledge()
-    assert client.client.remote_settings.max_concurrent_streams > MOST_STREAMS
-    numbers = [client.begin("count") for _ in range(4)]
-    client.flush()
-    (refused,) = (event for event in client.events if isinstance(event, StreamReset))
-    assert refused.stream_id == numbers[-1]
-
-
-async def test_fewer_streams_with_large_headers_are_allowed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Ten thousand of them held 160 MB for each connection, and nobody had shown a token yet."""
-    monkeypatch.setattr(http2, "MOST_WITH_LARGE_HEADS", 2)
-    client = Client()
-    numbers = [client.begin("echo", about="a" * size) for size in (2000, 2000, 2000, 20)]
-    client.flush()
-    assert [event.stream_id for event in client.events if isinstance(event, StreamReset)] == [numbers[2]]
-
-
 async def test_a_method_ends_with_a_request_that_can_not_be_read(client: Client) -> None:
     number = client.begin("count")
     client.flush()
@@ -391,12 +363,12 @@ async def test_a_method_ends_with_a_request_that_can_not_be_read(client: Client)
 
 
 async def test_what_has_come_of_requests_is_bounded_over_all_connections(client: Client) -> None:
-    client.cluster.memory.most = 140_000
+    client.cluster.memory.most = 160_000
     begun = b"\0" + (60_000).to_bytes(4, "big") + bytes(50_000)
     numbers = [client.begin("echo") for _ in range(3)]
     for number, size in zip(numbers, (len(begun), len(begun), 16_000), strict=True):
         client.send(number, begun[:size], end=False)
-    assert len(client.cluster.memory) == 2 * len(begun)
+    assert 0 < len(client.cluster.memory) - 2 * len(begun) < 3 * http2.STREAM_BYTES
     await client.wait(lambda: client.status(numbers[2]))
     assert client.status(numbers[2])["grpc-status"] == "8"
     client.client.reset_stream(numbers[0])

@@ -24,8 +24,10 @@ from coordd_agent.limits import record_refusal
 
 MAX_MESSAGE_BYTES = 2 * 1024 * 1024
 """Largest message, as in etcd: a request of 1.5 MiB and some room for what is around it."""
-STREAM_BYTES = 8 * 1024
-"""Memory that is counted for each streaming call."""
+STREAM_BYTES = 4 * 1024
+"""Memory that is counted for a streaming call, in addition to that of any stream."""
+_MAX_ERROR_LENGTH = 1024
+"""Longest error message, in characters. Its header must fit into one frame."""
 MOST_WAITING = 16
 """Unread requests of one stream after which the client may send no more."""
 _SLICE_BYTES = 256 * 1024
@@ -92,8 +94,7 @@ class GrpcCall:
             return
         self._ended = ended
         try:
-            if self._held.count or not ended:  # a request in one piece is answered at once, and not counted
-                self._held.take(len(data))
+            self._held.take(len(data))
             self._part += data
             self._split()
         except (EtcdError, BusyError) as error:
@@ -103,6 +104,8 @@ class GrpcCall:
         if self._news is not None:
             self._news.set()
         elif ended and not self._method.is_stream and self._task is None:
+            if not self._method.waits:
+                self._stream.add_backlog(self._held.count)
             self._start(self._run(self._method))
 
     def _split(self) -> None:
@@ -127,7 +130,8 @@ class GrpcCall:
                 data = self._messages.popleft()
                 self._held.leave(5 + len(data))
                 message = _decoded(kind, data)
-                self._stream.allow_all()
+                if len(self._messages) < MOST_WAITING:
+                    self._stream.allow_all()
                 yield message
                 await asyncio.sleep(0)  # let others work: thousands of messages may come at once
             if self._ended:
@@ -140,6 +144,8 @@ class GrpcCall:
     def _start(self, work: Coroutine[None, None, None]) -> None:
         loop = asyncio.get_running_loop()
         self._task = loop.create_task(self._led(work) if self._needs_leader else work)
+        if self._needs_leader:
+            self._task.add_done_callback(lambda _: work.close())  # `_led` may never start it
         if self._needs_leader and self._method is not None and (self._method.is_stream or self._method.waits):
             self._leaderless = loop.create_task(self._cluster.health.lost())
             self._leaderless.add_done_callback(self._without_leader)
@@ -151,13 +157,10 @@ class GrpcCall:
 
     async def _led(self, work: Coroutine[None, None, None]) -> None:
         """Do the work if there is a leader, and end the call with an error otherwise."""
-        try:
-            if await self._cluster.health.answers():
-                await work
-            else:
-                self._end(NO_LEADER())
-        finally:
-            work.close()
+        if await self._cluster.health.answers():
+            await work
+        else:
+            self._end(NO_LEADER())
 
     def _caller(self, method: Method) -> Caller:
         return Caller(self._cluster, self._token, self._seconds(method), self._stream.address, method.name)
@@ -237,7 +240,7 @@ class GrpcCall:
         self._task, self._ended = None, True
         trailers = _OK
         if error is not None:
-            text = quote(error.text, safe=" !\"#$&'()*+,-./:;<=>?@[\\]^_`{|}~").encode()
+            text = quote(error.text[:_MAX_ERROR_LENGTH], safe=" !\"#$&'()*+,-./:;<=>?@[\\]^_`{|}~").encode()
             trailers = header(b"grpc-status", str(error.code).encode()) + header(b"grpc-message", text)
         self._stream.end(trailers if self._begun else _HEAD + trailers)
 

@@ -3,9 +3,17 @@
 The package `hpack` decodes headers. The package `h2` could do the rest, but a call would take six
 times as much processor time, as it does with `grpcio` (agent/DESIGN.md has the figures).
 
-The agent limits what a client can send: the size of headers and frames, the number of streams, and
-the data on each (`stream.py`). While a client does not read its replies, nothing more is read from
-it. No frame takes longer to handle the more streams there are.
+The agent limits what a client can send: the size of headers and frames, and the data on each stream
+(`stream.py`). Streams have no limit by number; each counts against the API's memory quota. Clients
+that were told such a limit would hold back further calls for as long as their watches last.
+
+Backpressure keeps a busy client below that quota. The connection stops reading
+
+- while the client does not read its replies,
+- while it has a large backlog of unanswered calls, and
+- for one turn of the event loop after `FRAMES_PER_TURN`, so a flood of resets delays only itself.
+
+While memory is scarce, only a few large requests at a time get flow-control window.
 """
 
 import asyncio
@@ -17,6 +25,7 @@ from typing import cast
 
 import hpack
 
+from coordd.errors import BusyError
 from coordd_agent.etcd.connection.headers import Headers
 from coordd_agent.etcd.connection.stream import (
     END_HEADERS,
@@ -26,6 +35,7 @@ from coordd_agent.etcd.connection.stream import (
     MAX_WINDOW,
     MUCH_UNSENT,
     STREAM_WINDOW,
+    WHOLE_S,
     ConnectionFaultError,
     Receiver,
     Stream,
@@ -33,31 +43,36 @@ from coordd_agent.etcd.connection.stream import (
 )
 from coordd_agent.http.connection.reply import Reply
 from coordd_agent.http.connection.tls import common_name
+from coordd_agent.limits import record_refusal
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-MOST_STREAMS = 10_000
-"""Most streams at a time. Clients that were told this limit would hold back further calls without
-an error, for as long as their watches last."""
-MOST_WITH_LARGE_HEADS, LARGE_HEAD_BYTES = 1000, 1024
-"""If there are so many streams, new ones with longer headers are refused. A stream's headers are
-kept in memory until its request is complete."""
+STREAM_BYTES = 4 * 1024
+"""Memory that is counted for each stream, besides its headers and data."""
+MAX_BACKLOG, MAX_BACKLOG_IF_SCARCE = 1024, 16
+"""Unanswered calls at which a connection stops reading, normally and while memory is scarce."""
+_BACKLOG_BYTES = 16 * 1024
+"""A call counts once more for each so many bytes of its request."""
+MAX_UPLOADS = 8
+"""Unary requests of a connection that get more than their first window while memory is scarce."""
+FRAMES_PER_TURN = 1024
+_BYTES_PER_FRAME = 16
+"""Parsing so many bytes of headers or settings takes about as long as handling a frame."""
 MAX_FRAME = 16 * 1024
 MAX_HEAD_BYTES = 16 * 1024
 CONNECTION_WINDOW = 4 * 1024 * 1024
 """Bytes that a client may send on all streams before it is allowed more."""
-MAX_RESETS_PER_S = 1000
-"""Most streams per second that a client may give up."""
 WRITE_S = 60.0
 """A client that is too slow to read its replies is disconnected after this time."""
 LOOK_S = 20.0
 """How often a connection with streams is checked. A client that was silent since then gets a PING.
 """
 
-_DATA, _HEADERS, _RESET, _SETTINGS, _PING, _GOAWAY, _WINDOW, _CONTINUATION = 0, 1, 3, 4, 6, 7, 8, 9
+_DATA, _HEADERS, _PRIORITY_FRAME, _RESET, _SETTINGS, _PUSH, _PING, _GOAWAY, _WINDOW, _CONTINUATION = range(10)
 _ACK = 0x1
 _PADDED, _PRIORITY = 0x8, 0x20
-_INITIAL_WINDOW, _MAX_FRAME_SIZE, _MAX_HEAD = 4, 5, 6
-_PROTOCOL_ERROR, _FRAME_SIZE, _COMPRESSION, _CALM = 1, 6, 9, 11
+_ENABLE_PUSH, _INITIAL_WINDOW, _MAX_FRAME_SIZE, _MAX_HEAD = 2, 4, 5, 6
+_PROTOCOL_ERROR, _STREAM_CLOSED, _FRAME_SIZE, _COMPRESSION, _CALM = 1, 5, 6, 9, 11
+_FIXED_SIZES = {_PRIORITY_FRAME: 5, _RESET: 4, _PING: 8, _WINDOW: 4}
 
 
 class Http2(asyncio.Protocol):
@@ -85,20 +100,30 @@ class Http2(asyncio.Protocol):
         self._on_end = on_end
         self._transport: asyncio.Transport | None = None
         self._rest = b""
-        self._prefaced = False
+        self._prefaced = self._has_settings = False
         self._headers = Headers(MAX_HEAD_BYTES)
         self._block: tuple[int, int, bytes] | None = None
         """Stream, flags and content of a header block that continues in the next frame."""
         self._streams: dict[int, Stream] = {}
+        self._blocked: dict[int, Stream] = {}
+        """The streams with data that waits for flow control, in the order of their turns."""
+        self._backlog: dict[int, int] = {}
+        """The weight of each unanswered call, by stream."""
+        self._backlog_weight = 0
+        self._max_backlog = MAX_BACKLOG
+        self._uploads: set[int] = set()
+        self._queued_uploads: dict[int, Stream] = {}
+        self._budget = FRAMES_PER_TURN
+        """How many more frames may be handled before other connections get a turn."""
+        self._is_paused = self._will_resume = False
         self._last = 0
-        self._widened = False
+        self._widened = self._settings_widened = False
         """Whether a common window has grown. All streams send more once all received data is read.
         """
         self._closed = False
         self._heard = self._pinged = 0.0
         """When the client has last sent something, and when it was last sent a PING."""
         self._received = 0
-        self._resets, self._resets_since = 0, 0.0
         self._out: list[bytes] = []
         """Frames that are sent together at the end of this turn of the event loop. One system call
         for each frame took a fifth of a call's time."""
@@ -119,10 +144,10 @@ class Http2(asyncio.Protocol):
             self.close(_CALM)
 
     def connection_lost(self, error: Exception | None) -> None:
-        self._transport = None
+        self._transport, self._closed = None, True
         for stream in list(self._streams.values()):
+            self._forget(stream)
             stream.abandon()
-        self._streams.clear()
         self._on_end(self)
 
     def data_received(self, data: bytes) -> None:
@@ -134,21 +159,82 @@ class Http2(asyncio.Protocol):
             if self._widened:
                 self._flush_all()
         except ConnectionFaultError as fault:
+            if fault.code == _CALM:
+                record_refusal("header_bytes", f"headers exceed {MAX_HEAD_BYTES} bytes")
             self.close(fault.code)
         self._write_out()
 
     def pause_writing(self) -> None:
         self.is_slow = True
         self.deadline = time.monotonic() + WRITE_S
-        if self._transport is not None:
-            self._transport.pause_reading()
+        self._pause()
 
     def resume_writing(self) -> None:
         self.is_slow = False
+        self.deadline = time.monotonic() + LOOK_S
         self._rest_from_now()
-        if self._transport is not None:
-            self._transport.resume_reading()
         self._flush_in_turn()
+        for stream in self._streams.values():
+            stream.wake()
+        self._resume_soon()
+
+    # --- backpressure -------------------------------------------------------------------------------------------------
+
+    @property
+    def _is_congested(self) -> bool:
+        """Whether reading must wait. A blocked stream needs a WINDOW_UPDATE that may be behind
+        further requests, so only the memory quota limits the backlog then."""
+        return self.is_slow or (self._backlog_weight >= self._max_backlog and not self._blocked)
+
+    def _pause(self) -> None:
+        if not self._is_paused and not self._closed and self._transport is not None:
+            self._is_paused = True
+            self._transport.pause_reading()
+
+    def _resume_soon(self) -> None:
+        if self._is_paused and not self._will_resume and not self._is_congested:
+            self._will_resume = True
+            asyncio.get_running_loop().call_soon(self._resume)
+
+    def _resume(self) -> None:
+        """Handle the frames that were left over, and read from the socket again if that was all."""
+        self._will_resume = False
+        self._budget = FRAMES_PER_TURN
+        self.data_received(b"")
+        if self._closed or self._will_resume or self._is_congested or self._transport is None:
+            return
+        self._is_paused = False
+        self._transport.resume_reading()
+
+    def add_backlog(self, stream: Stream, size: int) -> None:
+        weight = self._backlog[stream.id] = 1 + size // _BACKLOG_BYTES
+        self._backlog_weight += weight
+        self._max_backlog = MAX_BACKLOG_IF_SCARCE if stream.is_memory_scarce else MAX_BACKLOG
+
+    def set_blocked(self, stream: Stream, *, blocked: bool) -> None:
+        if blocked and stream.id in self._streams:
+            self._blocked[stream.id] = stream
+            self._resume_soon()
+        else:
+            self._blocked.pop(stream.id, None)
+
+    def may_upload(self, stream: Stream) -> bool:
+        if len(self._uploads) < MAX_UPLOADS:
+            self._uploads.add(stream.id)
+        if stream.id in self._uploads or not stream.is_memory_scarce:
+            self._queued_uploads.pop(stream.id, None)
+            return True
+        self._queued_uploads[stream.id] = stream
+        return False
+
+    def _end_upload(self, stream: Stream) -> None:
+        """Pass the stream's turn on to the upload that has waited longest."""
+        self._queued_uploads.pop(stream.id, None)
+        self._uploads.discard(stream.id)
+        if self._queued_uploads and len(self._uploads) < MAX_UPLOADS:
+            following = self._queued_uploads.pop(next(iter(self._queued_uploads)))
+            following.due = time.monotonic() + WHOLE_S
+            following.allow_all()
 
     # --- frames -------------------------------------------------------------------------------------------------------
 
@@ -163,6 +249,10 @@ class Http2(asyncio.Protocol):
                 raise ConnectionFaultError(_PROTOCOL_ERROR)
             self._prefaced, position = True, len(PREFACE)
         while len(data) - position >= 9:
+            if self._budget <= 0 or self._is_congested:
+                self._pause()
+                self._resume_soon()
+                break
             size = int.from_bytes(data[position : position + 3], "big")
             if size > MAX_FRAME:
                 raise ConnectionFaultError(_FRAME_SIZE)
@@ -171,83 +261,110 @@ class Http2(asyncio.Protocol):
                 break
             stream = int.from_bytes(data[position + 5 : position + 9], "big") & MAX_WINDOW
             self._frame(data[position + 3], data[position + 4], stream, data[position + 9 : end])
+            self._budget -= 1
             position = end
         self._rest = data[position:]
 
     def _frame(self, kind: int, flags: int, number: int, content: bytes) -> None:
         if self._block is not None and (kind != _CONTINUATION or number != self._block[0]):
             raise ConnectionFaultError(_PROTOCOL_ERROR)
+        if not self._has_settings and kind != _SETTINGS:
+            raise ConnectionFaultError(_PROTOCOL_ERROR)
         if kind == _DATA:
             self._data(flags, number, content)
         elif kind == _HEADERS:
             content = _without_padding(flags, content)
+            if flags & _PRIORITY and len(content) < 5:
+                raise ConnectionFaultError(_FRAME_SIZE)
             self._head(number, flags, content[5:] if flags & _PRIORITY else content)
         elif kind == _CONTINUATION:
             if self._block is None:
                 raise ConnectionFaultError(_PROTOCOL_ERROR)
             _, first, begun = self._block
             self._head(number, first & END_STREAM | flags & END_HEADERS, begun + content)
-        elif kind == _WINDOW:
-            self._widen(number, content)
-        elif kind == _RESET:
-            self._reset(number)
-        elif kind == _SETTINGS and not flags & _ACK:
-            self._settings(content)
-        elif kind == _PING and not flags & _ACK:
-            if len(content) != 8:
-                raise ConnectionFaultError(_FRAME_SIZE)
-            self._rest_from_now()
-            self.write(frame(_PING, _ACK, 0, content))
+        else:
+            _validate_control(kind, flags, number, len(content), self._last)
+            if kind == _WINDOW:
+                self._widen(number, content)
+            elif kind == _RESET and (stream := self._streams.get(number)) is not None:
+                self._forget(stream)
+                stream.abandon()
+            elif kind == _SETTINGS and not flags & _ACK:
+                self._settings(content)
+            elif kind == _PING and not flags & _ACK:
+                self._rest_from_now()
+                self.write(frame(_PING, _ACK, 0, content))
 
     def _head(self, number: int, flags: int, block: bytes) -> None:
+        if not number % 2:
+            raise ConnectionFaultError(_PROTOCOL_ERROR)
         if len(block) > MAX_HEAD_BYTES:
             raise ConnectionFaultError(_CALM)
         if not flags & END_HEADERS:
             if self._block is not None and len(block) == len(self._block[2]):
-                raise ConnectionFaultError(_CALM)  # a client could send empty frames for ever
+                raise ConnectionFaultError(_PROTOCOL_ERROR)  # a client could send empty frames for ever
             self._block = number, flags, block
             return
         self._block = None
+        self._budget -= len(block) // _BYTES_PER_FRAME
         try:
             headers = self._headers.read(block)
+        except hpack.OversizedHeaderListError as error:
+            raise ConnectionFaultError(_CALM) from error
         except (hpack.HPACKError, UnicodeDecodeError) as error:
             raise ConnectionFaultError(_COMPRESSION) from error
-        if (stream := self._streams.get(number)) is not None:  # trailers: no method uses any
-            self._deliver(stream, b"", ended=True)
-            return
-        if not number % 2 or number <= self._last:
+        if number > self._last:
+            self._open(number, headers, ended=bool(flags & END_STREAM))
+        elif not flags & END_STREAM or ":method" in headers:
             raise ConnectionFaultError(_PROTOCOL_ERROR)
+        elif (stream := self._streams.get(number)) is not None:  # trailers, which no method uses
+            self._deliver(stream, b"", ended=True)
+
+    def _open(self, number: int, headers: Mapping[str, str], *, ended: bool) -> None:
         self._last = number
-        count = len(self._streams)
-        if count >= MOST_STREAMS or (count >= MOST_WITH_LARGE_HEADS and _is_large(headers)):
-            self.write(frame(_RESET, 0, number, _CALM.to_bytes(4, "big")))
+        if ":method" not in headers or ":path" not in headers:
+            self.write(frame(_RESET, 0, number, _PROTOCOL_ERROR.to_bytes(4, "big")))
             return
         if not self._streams and not self.is_slow:
             self.deadline = self._heard + LOOK_S
         stream = self._streams[number] = Stream(self, number, headers)
         stream.receiver = self._on_request(stream)
-        if flags & END_STREAM:
+        if number not in self._streams:
+            stream.receiver.gone()  # it has answered already
+            return
+        try:
+            if stream.held is not None:
+                stream.held.take(STREAM_BYTES + _size_of(headers))
+        except BusyError:
+            self._reset(stream, _CALM)
+            return
+        if ended:
             self._deliver(stream, b"", ended=True)
 
     def _data(self, flags: int, number: int, content: bytes) -> None:
-        if not 0 < number <= self._last:
+        if not number % 2 or number > self._last:
             raise ConnectionFaultError(_PROTOCOL_ERROR)
         self._received += len(content)
         if self._received >= CONNECTION_WINDOW // 2:
             self.write(frame(_WINDOW, 0, 0, self._received.to_bytes(4, "big")))
             self._received = 0
-        if (stream := self._streams.get(number)) is not None and not stream.ended:
+        data = _without_padding(flags, content)
+        if (stream := self._streams.get(number)) is not None:
             stream.take(len(content))
-            self._deliver(stream, _without_padding(flags, content), ended=bool(flags & END_STREAM))
+            self._deliver(stream, data, ended=bool(flags & END_STREAM))
 
     def _deliver(self, stream: Stream, data: bytes, *, ended: bool) -> None:
+        if stream.ended:
+            self._reset(stream, _STREAM_CLOSED)
+            return
         stream.ended = ended
+        if ended and self._uploads:
+            self._end_upload(stream)
         if stream.receiver is not None:
             stream.receiver.received(data, ended)
 
     def _widen(self, number: int, content: bytes) -> None:
-        size = int.from_bytes(content, "big") & MAX_WINDOW
-        if len(content) != 4 or not size:
+        if not (size := int.from_bytes(content, "big") & MAX_WINDOW):
             raise ConnectionFaultError(_PROTOCOL_ERROR)
         if number:
             if (stream := self._streams.get(number)) is not None:
@@ -261,47 +378,54 @@ class Http2(asyncio.Protocol):
 
     def _flush_all(self) -> None:
         """Send more on all streams, as a common window has grown. Raises: ConnectionFaultError."""
-        self._widened = False
-        for stream in self._streams.values():
-            stream.demand_window()
+        if self._settings_widened:
+            for stream in self._streams.values():
+                stream.demand_window()
+        self._widened = self._settings_widened = False
         self._flush_in_turn()
 
     def _flush_in_turn(self) -> None:
-        """Send more on all streams. Those that had to wait this time come last the next time."""
-        for number, stream in list(self._streams.items()):
-            if self.is_slow:
+        """Send more on the blocked streams. Those that get a turn come last the next time."""
+        for number, stream in list(self._blocked.items()):
+            if self.is_slow or self.window <= 0:
                 return
-            waited = stream.waits
             stream.flush()
-            if waited and number in self._streams:
-                self._streams[number] = self._streams.pop(number)
+            if number in self._blocked:
+                self._blocked[number] = self._blocked.pop(number)
 
     def _settings(self, content: bytes) -> None:
-        if len(content) % 6:
-            raise ConnectionFaultError(_FRAME_SIZE)
+        self._has_settings = True
+        self._budget -= len(content) // _BYTES_PER_FRAME
         for position in range(0, len(content), 6):
             name = int.from_bytes(content[position : position + 2], "big")
             value = int.from_bytes(content[position + 2 : position + 6], "big")
             if name == _INITIAL_WINDOW:
                 if value > MAX_WINDOW:
                     raise ConnectionFaultError(FLOW_CONTROL)
-                self.stream_window, self._widened = value, True
+                if value > self.stream_window:
+                    self._widened = self._settings_widened = True
+                self.stream_window = value
             elif name == _MAX_FRAME_SIZE:
-                self.max_frame = min(max(value, MAX_FRAME), 1 << 20)
+                if not MAX_FRAME <= value < 1 << 24:
+                    raise ConnectionFaultError(_PROTOCOL_ERROR)
+                self.max_frame = min(value, 1 << 20)
+            elif name == _ENABLE_PUSH and value > 1:
+                raise ConnectionFaultError(_PROTOCOL_ERROR)
         self.write(frame(_SETTINGS, _ACK, 0, b""))
 
-    def _reset(self, number: int) -> None:
-        stream = self._streams.pop(number, None)
-        if stream is None:
-            return
+    def _reset(self, stream: Stream, code: int) -> None:
+        self.write(frame(_RESET, 0, stream.id, code.to_bytes(4, "big")))
+        self._forget(stream)
         stream.abandon()
+
+    def _forget(self, stream: Stream) -> None:
+        del self._streams[stream.id]
+        self._blocked.pop(stream.id, None)
+        self._backlog_weight -= self._backlog.pop(stream.id, 0)
+        if self._uploads:
+            self._end_upload(stream)
+        self._resume_soon()
         self._rest_from_now()
-        now = time.monotonic()
-        if now - self._resets_since > 1:
-            self._resets, self._resets_since = 0, now
-        self._resets += 1
-        if self._resets > MAX_RESETS_PER_S:
-            raise ConnectionFaultError(_CALM)
 
     # --- for streams --------------------------------------------------------------------------------------------------
 
@@ -328,11 +452,12 @@ class Http2(asyncio.Protocol):
 
     def finish(self, stream: Stream) -> None:
         """Forget a stream whose reply is complete."""
-        if self._streams.pop(stream.id, None) is not None and not stream.ended:
-            self.write(frame(_RESET, 0, stream.id, bytes(4)))  # no more is wanted
+        if stream.id in self._streams:
+            self._forget(stream)
+            if not stream.ended:
+                self.write(frame(_RESET, 0, stream.id, bytes(4)))  # no more is wanted
         if stream.receiver is not None:
             stream.receiver.gone()
-        self._rest_from_now()
 
     def _rest_from_now(self) -> None:
         if not self._streams and not self.is_slow:
@@ -356,6 +481,8 @@ class Http2(asyncio.Protocol):
             self.abort()
         elif not self._streams:
             self.close()
+        elif self._is_paused:  # whatever the client has sent is still unread
+            self.deadline = time.monotonic() + LOOK_S
         elif self._pinged > self._heard:
             self.abort()
         else:
@@ -363,10 +490,9 @@ class Http2(asyncio.Protocol):
 
     def _look(self, now: float) -> None:
         """End the streams whose client is late, and send a PING to a client that was silent."""
-        for stream in [one for one in self._streams.values() if one.is_late(now, WRITE_S)]:
-            del self._streams[stream.id]
-            self.write(frame(_RESET, 0, stream.id, GIVEN_UP.to_bytes(4, "big")))
-            stream.abandon()
+        waiting = (stream for stream in self._streams.values() if stream.id not in self._queued_uploads)
+        for stream in [stream for stream in waiting if stream.is_late(now, WRITE_S)]:
+            self._reset(stream, GIVEN_UP)
         if now - self._heard >= LOOK_S:
             self._pinged = now
             self.write(frame(_PING, 0, 0, bytes(8)))
@@ -381,8 +507,28 @@ class Http2(asyncio.Protocol):
             self._transport.abort()
 
 
-def _is_large(headers: Mapping[str, str]) -> bool:
-    return sum(map(len, chain.from_iterable(headers.items()))) > LARGE_HEAD_BYTES
+def _size_of(headers: Mapping[str, str]) -> int:
+    """Estimate the memory of decoded headers, where each name and value is an object."""
+    return sum(map(len, chain.from_iterable(headers.items()))) + 128 * len(headers)
+
+
+def _validate_control(kind: int, flags: int, number: int, size: int, last: int) -> None:
+    """Check the stream and size of a frame without data or headers, as RFC 9113 section 6 requires.
+    `last` is the highest stream that was opened. Raises: ConnectionFaultError."""
+    is_idle = number > last or not number % 2
+    if (
+        kind == _PUSH
+        or (kind in (_SETTINGS, _PING, _GOAWAY) and number)
+        or (kind == _PRIORITY_FRAME and not number)
+        or (is_idle and (kind == _RESET or (kind == _WINDOW and number)))
+    ):
+        raise ConnectionFaultError(_PROTOCOL_ERROR)
+    if (
+        size != _FIXED_SIZES.get(kind, size)
+        or (kind == _GOAWAY and size < 8)
+        or (kind == _SETTINGS and (size if flags & _ACK else size % 6))
+    ):
+        raise ConnectionFaultError(_FRAME_SIZE)
 
 
 def _without_padding(flags: int, content: bytes) -> bytes:

@@ -21,6 +21,8 @@ END_STREAM, END_HEADERS = 0x1, 0x4
 INTERNAL, FLOW_CONTROL, GIVEN_UP = 2, 3, 8
 WHOLE_S = 60.0
 """Time for the request of a call that is no stream."""
+HIGH_LOAD = 1 / 4
+"""Fraction of the API's memory quota from which connections apply stronger backpressure."""
 
 
 class ConnectionFaultError(Exception):
@@ -65,6 +67,16 @@ class Connection(Protocol):
         ...
 
     def finish(self, stream: "Stream") -> None: ...
+
+    def may_upload(self, stream: "Stream") -> bool:
+        """Return whether a unary request may get more window. If not, `allow_all` is called later."""
+        ...
+
+    def add_backlog(self, stream: "Stream", size: int) -> None: ...
+
+    def set_blocked(self, stream: "Stream", *, blocked: bool) -> None:
+        """Record whether the stream has data that waits for flow control."""
+        ...
 
 
 class Stream:
@@ -119,6 +131,15 @@ class Stream:
     def user(self) -> str:
         return self._connection.user
 
+    @property
+    def is_memory_scarce(self) -> bool:
+        return self.held is not None and self.held.load > HIGH_LOAD
+
+    def add_backlog(self, size: int) -> None:
+        """Count a complete request that will end without further input from the client. The
+        connection stops reading while it has too many of these."""
+        self._connection.add_backlog(self, size)
+
     def take(self, size: int) -> None:
         """Count data that has come. Raises: ConnectionFaultError if it was not allowed that much."""
         self._taken += size
@@ -127,7 +148,9 @@ class Stream:
 
     def allow_all(self) -> None:
         """Allow the client to send a full window again."""
-        if self._taken >= STREAM_WINDOW // 2 and not self.ended:
+        if self._taken < STREAM_WINDOW // 2 or self.ended:
+            return
+        if self.due == math.inf or self._connection.may_upload(self):
             self._connection.write(frame(WINDOW, 0, self.id, self._taken.to_bytes(4, "big")))
             self._taken = 0
 
@@ -152,11 +175,6 @@ class Stream:
         else:
             self.send(data, head)
             self.end(trailers)
-
-    @property
-    def waits(self) -> bool:
-        """Return whether there is data that could not be sent yet."""
-        return bool(self._unsent)
 
     def _flows(self, size: int) -> bool:
         connection = self._connection
@@ -211,6 +229,8 @@ class Stream:
             del unsent[:size]
             self._widened -= size
             connection.window -= size
+        if bool(unsent) != (self._stuck < math.inf):
+            connection.set_blocked(self, blocked=bool(unsent))
         if not unsent:
             self._stuck = math.inf
         elif len(unsent) < before or self._stuck == math.inf:

@@ -7,7 +7,8 @@ from contextlib import aclosing
 from typing import cast
 
 from coordd.errors import BusyError
-from coordd.places import OF_HOST, Held, Places
+from coordd.places import Held, Places
+from coordd_agent.access.quotas import memory_caller
 from coordd_agent.etcd.connection.stream import WHOLE_S, Stream, head, header
 from coordd_agent.faults import answerable
 from coordd_agent.http.connection.incoming import Incoming
@@ -29,8 +30,10 @@ class Exchange:
         self._answers = answers
         self._limit = answers.body_limit(self._incoming)
         self._body = bytearray()
-        self._held = stream.held = Held(memory, ((OF_HOST, other_host(stream.address)),))
+        self._held = stream.held = Held(memory, memory_caller("", other_host(stream.address), ()))
         self._task: asyncio.Task[None] | None = None
+        self._is_dispatched = False
+        """Whether the request was passed on or refused. Further data is ignored."""
         self._begun = False
         """Whether the head of a streamed reply was sent."""
         self._is_gone = False
@@ -38,7 +41,7 @@ class Exchange:
         stream.due = time.monotonic() + WHOLE_S
 
     def received(self, data: bytes, ended: bool) -> None:
-        if self._task is not None:
+        if self._is_dispatched:
             return
         self._body += data
         refused = None
@@ -51,6 +54,7 @@ class Exchange:
                 refused = plain(503, error.text)
         self._stream.allow_all()
         if ended or refused is not None:
+            self._is_dispatched = True
             self._incoming.body = bytes(self._body)
             self._body.clear()
             self._task = asyncio.get_running_loop().create_task(self._answer(refused))
@@ -91,6 +95,9 @@ class Exchange:
     def gone(self) -> None:
         """Cancel a read. A request that changes something goes on, so that it is not left half done."""
         self._is_gone = True
-        self._held.leave(self._held.count)
-        if self._task is not None and (self._incoming.method == "GET" or self._incoming.ends_with_client):
+        if self._task is None or self._task.done():
+            self._held.leave(self._held.count)
+            return
+        self._task.add_done_callback(lambda _: self._held.leave(self._held.count))
+        if self._begun or self._incoming.method == "GET" or self._incoming.ends_with_client:
             self._task.cancel()
