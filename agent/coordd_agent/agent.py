@@ -345,7 +345,9 @@ class Agent:
     def _is_enrolling(self) -> bool:
         """Return whether the agent waits for its first token, and has not been refused."""
         enrolment = self._figures.enrolment
-        return enrolment is not None and not self._tokens.agent and not enrolment.problem
+        if enrolment is None or enrolment.problem:
+            return False
+        return not (self._tokens.agent and enrolment.tried.is_set())  # a saved secret may not be valid yet
 
     def _http_server(self, listener: socket.socket, tls: Certificates | None = None) -> HttpServer:
         settings, node = self._settings.http or HttpSettings(), self._host.node

@@ -17,7 +17,7 @@ async def enable_history(cluster: Backend, is_enrolling: Callable[[], bool]) -> 
     decision about the history stays. Nothing is sent while the agent waits for its first token.
 
     Readiness probes fail until then, and requests wait during the first `REQUEST_S`. An agent whose
-    token is denied counts as ready: it can't tell whether the history is on, and clients have their own.
+    token is denied counts as ready: it can't check the history, and clients have their own tokens.
     """
     timer = asyncio.get_running_loop().call_later(REQUEST_S, cluster.prepared.set)
     backoff = Pause(_MIN_RETRY_S, _MAX_RETRY_S)

@@ -15,7 +15,7 @@ _CHECKS: dict[str, tuple[str, ...]] = {
     "/readyz": (_SERIALIZABLE, _LINEARIZABLE),
     "/readyz/serializable_read": (_SERIALIZABLE,),
     "/readyz/linearizable_read": (_LINEARIZABLE,),
-    # An agent has no data of its own and is no learner, and a restart would not bring servers back.
+    # An agent has no data of its own and is never a learner, and its restart would not bring servers back.
     "/readyz/data_corruption": (),
     "/readyz/non_learner": (),
     "/livez": (),
