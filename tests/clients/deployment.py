@@ -25,12 +25,12 @@ T = TypeVar("T")
 
 
 class Deployment:
-    def __init__(self, folder: Path, stack: ExitStack) -> None:
-        self.folder = folder
+    def __init__(self, work_dir: Path, stack: ExitStack) -> None:
+        self.work_dir = work_dir
         self.etcd_address = f"127.0.0.1:{own_ports(1)[0]}"
         self._stack = stack
         self._programs: list[subprocess.Popen[bytes]] = []
-        self._cluster = stack.enter_context(ServerCluster(folder / "coordd"))
+        self._cluster = stack.enter_context(ServerCluster(work_dir / "coordd"))
         self._cluster.bootstrap()
         self.agent = AgentProcess(self._cluster, "a")
         self.agent.configure(f'[etcd]\naddress = "{self.etcd_address}"')
@@ -40,11 +40,11 @@ class Deployment:
 
     def start(self, name: str, command: Sequence[str | Path], **environment: str) -> "subprocess.Popen[bytes]":
         """Start a program in its own process group. Its output goes to `NAME.log`."""
-        with (self.folder / f"{name}.log").open("ab") as log:
+        with (self.work_dir / f"{name}.log").open("ab") as log:
             process = subprocess.Popen(
                 command,
-                cwd=self.folder,
-                env={"PATH": os.environ["PATH"], "HOME": str(self.folder), **environment},
+                cwd=self.work_dir,
+                env={"PATH": os.environ["PATH"], "HOME": str(self.work_dir), **environment},
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,

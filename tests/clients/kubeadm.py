@@ -15,7 +15,7 @@ CONFIGURATION = """
 apiVersion: kubeadm.k8s.io/v1beta4
 kind: InitConfiguration
 localAPIEndpoint: {advertiseAddress: 10.199.0.1}
-nodeRegistration: {name: localhost, criSocket: "unix://%(folder)s/no-runtime.sock"}
+nodeRegistration: {name: localhost, criSocket: "unix://%(work_dir)s/no-runtime.sock"}
 ---
 apiVersion: kubeadm.k8s.io/v1beta4
 kind: ClusterConfiguration
@@ -26,13 +26,13 @@ ETCD_CHECK = "ExternalEtcdVersion"
 
 
 def _preflight(coordd: Deployment) -> str:
-    """Return kubeadm's output. Failed checks are warnings there: this host is no Kubernetes node."""
-    kubeadm, config = installed() / "kubeadm", coordd.folder / "kubeadm.yaml"
+    """Return kubeadm's output. Failed checks are warnings there: this host is not a Kubernetes node."""
+    kubeadm, config = installed() / "kubeadm", coordd.work_dir / "kubeadm.yaml"
     version = subprocess.check_output([kubeadm, "version", "-o", "short"], text=True).strip()
-    config.write_text(CONFIGURATION % {"folder": coordd.folder, "version": version, "etcd": coordd.etcd_address})
+    config.write_text(CONFIGURATION % {"work_dir": coordd.work_dir, "version": version, "etcd": coordd.etcd_address})
     return subprocess.check_output(
         [kubeadm, "init", "phase", "preflight", "--dry-run", "--ignore-preflight-errors=all", "--config", config],
-        env={**os.environ, "KUBEADM_INIT_DRYRUN_DIR": str(coordd.folder)},
+        env={**os.environ, "KUBEADM_INIT_DRYRUN_DIR": str(coordd.work_dir)},
         stderr=subprocess.STDOUT,
         text=True,
         timeout=TIMEOUT_S,

@@ -79,19 +79,19 @@ def _verify(port: int) -> None:
 
 def _main() -> None:
     with tempfile.TemporaryDirectory() as name, storage(ISOLATED_ADDRESS) as options:
-        folder = Path(name)
+        work_dir = Path(name)
         try:
-            with api_server(options, folder, TIMEOUT_S) as port:
+            with api_server(options, work_dir, TIMEOUT_S) as port:
                 _fill(port)
                 _verify(port)
             print("all objects are stored; restarting the API server", flush=True)
             started = time.monotonic()
-            with api_server(options, folder, TIMEOUT_S) as port:
+            with api_server(options, work_dir, TIMEOUT_S) as port:
                 eventually(lambda: list(Client(port).lines("/readyz")) == [b"ok"], "the API server to be ready")
                 print(f"the API server is ready after {time.monotonic() - started:.0f} s", flush=True)
                 _verify(port)
         except BaseException:
-            print(f"--- end of the API server's log ---\n{(folder / 'log').read_text()[-6000:]}")
+            print(f"--- end of the API server's log ---\n{(work_dir / 'log').read_text()[-6000:]}")
             raise
 
 

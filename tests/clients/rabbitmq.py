@@ -47,7 +47,7 @@ class Nodes:
         mapper_port, ctl_port = map(str, own_ports(2))
         self._environment = {
             "PATH": f"{programs}:{os.environ['PATH']}",
-            "HOME": str(coordd.folder),
+            "HOME": str(coordd.work_dir),
             "LANG": "C.UTF-8",
             "ERL_EPMD_PORT": mapper_port,
             "RABBITMQ_CTL_DIST_PORT_MIN": ctl_port,
@@ -62,28 +62,28 @@ class Nodes:
 
     def start(self, name: str) -> None:
         coordd = self._coordd
-        folder = coordd.folder / name
-        folder.mkdir()
+        work_dir = coordd.work_dir / name
+        work_dir.mkdir()
         config = (COMMON + DISCOVERY[self._backend]).format(
             backend=self._backend,
             name=name,
             consul_port=coordd.consul_address.rpartition(":")[2],
             etcd_address=coordd.etcd_address,
         )
-        (folder / "rabbitmq.conf").write_text(config)
-        (folder / "plugins").write_text(f"[rabbitmq_peer_discovery_{self._backend}].")
+        (work_dir / "rabbitmq.conf").write_text(config)
+        (work_dir / "plugins").write_text(f"[rabbitmq_peer_discovery_{self._backend}].")
         process = coordd.start(
             name,
             [self._scripts / "rabbitmq-server"],
             RABBITMQ_NODENAME=f"{name}@localhost",
             RABBITMQ_DIST_PORT=str(own_ports(1)[0]),
-            RABBITMQ_CONFIG_FILE=str(folder / "rabbitmq.conf"),
-            RABBITMQ_ENABLED_PLUGINS_FILE=str(folder / "plugins"),
-            RABBITMQ_MNESIA_BASE=str(folder / "data"),
-            RABBITMQ_LOG_BASE=str(folder / "log"),
+            RABBITMQ_CONFIG_FILE=str(work_dir / "rabbitmq.conf"),
+            RABBITMQ_ENABLED_PLUGINS_FILE=str(work_dir / "plugins"),
+            RABBITMQ_MNESIA_BASE=str(work_dir / "data"),
+            RABBITMQ_LOG_BASE=str(work_dir / "log"),
             **self._environment,
         )
-        log = coordd.folder / f"{name}.log"
+        log = coordd.work_dir / f"{name}.log"
         eventually(lambda: process.poll() is not None or "startup complete" in log.read_text(), f"{name} to boot")
         assert process.returncode is None, f"{name} has exited"
 

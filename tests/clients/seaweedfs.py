@@ -30,7 +30,7 @@ class Filer:
         names = [f"{part}.{port}" for part in ("master", "volume", "filer") for port in ("port", "port.grpc")]
         ports = dict(zip(names, own_ports(len(names)), strict=True))
         self._url = f"http://127.0.0.1:{ports['filer.port']}"
-        (coordd.folder / "filer.toml").write_text(STORE % coordd.etcd_address)
+        (coordd.work_dir / "filer.toml").write_text(STORE % coordd.etcd_address)
         options = [
             "-ip=127.0.0.1",
             "-ip.bind=127.0.0.1",
@@ -38,8 +38,8 @@ class Filer:
             "-master.volumeSizeLimitMB=64",
             "-volume.minFreeSpace=0",
             "-filer",
-            f"-filer.localSocket={coordd.folder}/filer.sock",
-            f"-dir={coordd.folder}",
+            f"-filer.localSocket={coordd.work_dir}/filer.sock",
+            f"-dir={coordd.work_dir}",
             *(f"-{name}={port}" for name, port in ports.items()),
         ]
         coordd.start("weed", [conda_programs("seaweedfs", PACKAGE) / "weed", "server", *options])

@@ -39,7 +39,7 @@ class Node:
         self.port, cluster_port = own_ports(2)
         self.token = ""
         values = {"consul": coordd.consul_address, "etcd": coordd.etcd_address}
-        config = coordd.folder / f"{name}.hcl"
+        config = coordd.work_dir / f"{name}.hcl"
         config.write_text(STORAGE[storage] % values + NODE % {"api": self.port, "cluster": cluster_port})
         command = [conda_programs("vault", PACKAGE) / "vault", "server", f"-config={config}"]
         self.process = coordd.start(name, command, CHECKPOINT_DISABLE="1")
