@@ -669,6 +669,21 @@ STORY += [  # from level 10 on, a key that ends with a session is no part of a c
     c.DestroySession("ten"),
     UnfollowKeys("ten/"),
 ]
+SESSION_CHECK = c.Register(
+    "esm",
+    "10.1.11.1",
+    services=(WEB,),
+    checks=(c.CheckDefinition("held", "held", service_id="w", type="session"),),
+    check_details=(c.CheckDetails("held", '{"SessionName":"job"}'),),
+)
+STORY += [  # from level 11 on, checks follow sessions, and a moved instance changes the index of checks
+    SESSION_CHECK,
+    c.CreateSession("job", "esm", "job", node_checks=("held",)),
+    c.CreateSession("bound", "esm", node_checks=("held",)),
+    c.Register("esm", "10.1.11.1", services=(msgspec.structs.replace(WEB, port=81),)),
+    c.Register("esm", "10.1.11.2"),
+    c.DestroySession("job"),
+]
 LAST: list[c.Command] = [
     BelongTo("first", "c0", THERE, "recorded", "token"),
     BelongTo("first", "c0", THERE, "recorded", "token"),

@@ -243,6 +243,7 @@ class AsyncClient(AsyncRequests):
                 if isinstance(view, CoorddError):
                     raise view
                 yield view
+                del view  # it may be large, and the next one far away
                 self._core.taken(subscription, settings.clock())
                 self._turn_soon()
         finally:

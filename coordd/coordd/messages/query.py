@@ -81,6 +81,8 @@ class ListServices(Wire, frozen=True, tag="qs"):
     troubles: bool = False
     """Return the nodes and services that are not healthy instead of the names. An older server
     returns the names anyway, and `ServiceNames.troubles` is None."""
+    instances: bool = False
+    """Also raise the index when any instance or its node changes. An older server ignores this."""
 
 
 class ServiceHealth(Wire, frozen=True, tag="qh"):

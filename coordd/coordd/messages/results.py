@@ -238,6 +238,9 @@ class ServiceNames(Wire, frozen=True, tag="rs"):
     services: tuple[tuple[str, tuple[str, ...]], ...]
     troubles: Troubles | None = None
     """Given instead of the names, if it was asked for."""
+    version: str = ""
+    """With `ListServices.instances`, for a token that may not read everything: a digest that changes with
+    the instances that the token may read."""
 
 
 class Health(Wire, frozen=True, tag="rh"):

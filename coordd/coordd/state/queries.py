@@ -3,6 +3,7 @@ order, so all servers at the same index answer alike, without what the token may
 
 from collections import Counter
 from collections.abc import Callable, Iterable
+from hashlib import blake2b
 from typing import Any, NamedTuple, get_args
 
 from msgspec.structs import replace
@@ -34,7 +35,7 @@ from coordd.state.keys import history, kv, operations, revisions, transactions
 from coordd.state.limits import Refused
 from coordd.state.locks import graph as lock_graph
 from coordd.state.locks import views as lock_views
-from coordd.state.rows import Rows, from_json
+from coordd.state.rows import Rows, from_json, to_json
 from coordd.state.schema import CheckRow, LockRow, ServiceRow, SessionRow
 from coordd.state.services import health, prepared_queries
 from coordd.state.services.spelling import known_ids_in_step
@@ -43,6 +44,7 @@ from coordd.state.topics import KV, KV_PREFIX, Topic, fold, topic_of_range
 _FEW = 8
 """For up to so many instances the checks are looked up one by one."""
 _MOST_IDS = 100
+_ALL_INSTANCES: tuple[Topic, ...] = (("services",), ("instances",), ("nodes",))
 
 
 class _Kind(NamedTuple):
@@ -139,7 +141,29 @@ def _list_services(rows: Rows, query: q.ListServices, authorizer: Authorizer, ac
     for name, of_instance in _names_and_tags(rows, query, authorizer) if sees_some else ():
         if authorizer.allows("service", name, "read"):
             tags.setdefault(name, set()).update(from_json(of_instance))
-    return q.ServiceNames(tuple((name, tuple(sorted(tags[name]))) for name in sorted(tags)))
+    version = _instances_version(rows, authorizer) if query.instances and is_restricted(query, authorizer) else ""
+    return q.ServiceNames(tuple((name, tuple(sorted(tags[name]))) for name in sorted(tags)), version=version)
+
+
+def _instances_version(rows: Rows, authorizer: Authorizer) -> str:
+    """Return a digest of the readable instances and their nodes. A restricted token's index follows from
+    the content of its result, so the result must change with them."""
+    readable = visible.among("node, id", visible.instances(authorizer))
+    indexes = [
+        (row.node, row.id, row.modify_index, rows.nodes.need(row.node).modify_index)
+        for row in rows.services.select(f"WHERE {readable.text} ORDER BY node, id", readable.values)
+        if authorizer.sees(row.node, row.name)
+    ]
+    return blake2b(to_json(indexes).encode(), digest_size=16).hexdigest()
+
+
+def _service_list_topics(query: q.ListServices) -> tuple[Topic, ...]:
+    topics: tuple[Topic, ...] = (("services",),)
+    if query.instances:
+        topics = _ALL_INSTANCES
+    elif query.node_meta:
+        topics += (("nodes",),)
+    return (*topics, ("checks",)) if query.troubles else topics
 
 
 def _names_and_tags(rows: Rows, query: q.ListServices, authorizer: Authorizer) -> Iterable[tuple[str, str]]:
@@ -189,8 +213,8 @@ def _all_instances(rows: Rows, query: q.ServiceHealth) -> list[ServiceRow]:
 
 
 def _instance_topics(query: q.ServiceHealth) -> tuple[Topic, ...]:
-    of_service: Topic = ("services",) if query.address else ("mesh" if query.mesh else "service", fold(query.service))
-    return (of_service, ("prepared-queries",)) if query.prepared else (of_service,)
+    topics = _ALL_INSTANCES if query.address else (("mesh" if query.mesh else "service", fold(query.service)),)
+    return (*topics, ("prepared-queries",)) if query.prepared else topics
 
 
 def _service_health(rows: Rows, query: q.ServiceHealth, authorizer: Authorizer, accessor: str) -> q.QueryResult:
@@ -397,7 +421,9 @@ def _locks_seen(query: q.ListLocks) -> Permissions:
 
 def _timeline_topics(query: ListTimeline) -> tuple[Topic, ...]:
     if query.key is not None:
-        return ((KV_PREFIX, query.key),)
+        return (KV_PREFIX, query.key), ("settings",)
+    if query.service:
+        return ("timeline",), ("services",)  # it shows the nodes on which the service runs now
     return (("timeline",), *((("locks",),) if query.lock is not None else ()))
 
 
@@ -414,7 +440,10 @@ _KINDS: dict[type, _Kind] = {
     ),
     KvRead: _Kind(operations.read, lambda query: operations.topics(query.operation), whole, permissions.key_operation),
     ListKvEvents: _Kind(
-        revisions.events, lambda query: (topic_of_range(query.key, query.end),), whole, permissions.range_read
+        revisions.events,
+        lambda query: (topic_of_range(query.key, query.end), ("settings",)),
+        whole,
+        permissions.range_read,
     ),
     ReadCopy: _Kind(copies.read, lambda query: ((KV_PREFIX, query.prefix),), whole, copies.copies_prefix),
     ListCopies: _Kind(
@@ -434,12 +463,8 @@ _KINDS: dict[type, _Kind] = {
     ),
     q.ListServices: _Kind(
         _list_services,
-        lambda query: (
-            ("services",),
-            *((("nodes",),) if query.node_meta else ()),
-            *((("checks",),) if query.troubles else ()),
-        ),
-        lambda query: (see("service"), *((see("node"),) if query.troubles else ())),
+        _service_list_topics,
+        lambda query: (see("service"), *((see("node"),) if query.troubles or query.instances else ())),
     ),
     q.ServiceHealth: _Kind(_service_health, _instance_topics, scopes.instances),
     q.ListChecks: _Kind(

@@ -4,6 +4,7 @@ change to what it names.
     ("kv", key)   ("kv/", prefix)        one key; every key with this prefix
     ("nodes",)    ("node", name)         the list of nodes; one node with its services and checks
     ("services",) ("service", name)      names, tags and addresses; instances of one service with all that decides their health
+    ("instances",)                       any field of any instance, from feature level 11 on; not its removal
     ("mesh", name)                       instances that serve a service in a mesh
     ("checks",)                          any check
     ("coordinates",)                     network coordinates of the nodes

@@ -108,6 +108,8 @@ def compact(rows: Rows, command: CompactHistory) -> Done:
     if command.revision > at.revision:
         raise Refused("future", f"the last revision is {at.revision}")
     rows.key_history.put(at._replace(compacted=command.revision))
+    if rows.feature_level >= 11:
+        rows.touch("settings")
     return Done(rows.index)
 
 

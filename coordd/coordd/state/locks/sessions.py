@@ -23,7 +23,7 @@ from coordd.state.locks import holders as lock_holders
 from coordd.state.locks import locks
 from coordd.state.rows import Rows, from_json, to_json
 from coordd.state.schema import EndingSessionRow, SessionDetailsRow, SessionOwnerRow, SessionRow
-from coordd.state.services import prepared_queries
+from coordd.state.services import prepared_queries, session_checks
 from coordd.types import Index
 
 _SHORTEST_TTL_MS = 1_000
@@ -80,6 +80,8 @@ def create(rows: Rows, command: CreateSession) -> Done:
     if command.ttl:
         rows.session_details.put(SessionDetailsRow(command.id, command.ttl))
     _touch(rows, command.id)
+    if checks := session_checks.named(rows, command.node, command.name):
+        session_checks.set_status(rows, checks, "passing", f"Session '{command.id}' in force")
     return Done(rows.index)
 
 
@@ -95,7 +97,7 @@ def _check_alive(rows: Rows, command: CreateSession) -> None:
         row = rows.checks.get(command.node, check)
         if row is None:
             raise Refused("invalid", f"missing check {check[:64]!a} registration")
-        if row.status == "critical":
+        if row.status == "critical" and not session_checks.follows_a_session(rows, row):
             raise Refused("invalid", f"check {check[:64]!a} is in critical state")
 
 
@@ -129,12 +131,14 @@ def end_all(rows: Rows) -> None:
 
 
 def end_archived(rows: Rows) -> None:
-    """Release the keys and delete the prepared queries of sessions that a restore has left out."""
+    """Release the keys and delete the prepared queries of sessions that a restore has left out,
+    and fail their session checks."""
     owned = [table.column("session", "WHERE session <> ''") for table in (rows.kv, rows.prepared_queries)]
     for session in sorted({str(one) for found in owned for one in found}):
         archived = rows.staged["sessions"].get(session)
         kv.release_session(rows, session, archived.behavior if archived else "release", until=0)
         prepared_queries.delete_of_session(rows, session)
+    session_checks.fail_all(rows)
 
 
 def holders(rows: Rows) -> list[tuple[str, Index]]:
@@ -161,10 +165,16 @@ def end_with_node(rows: Rows, node: str) -> None:
 
 
 def end_with_checks(rows: Rows, node: str, checks: Set[str]) -> None:
-    for session in _on_node(rows, node):
-        bound = {*from_json(session.node_checks), *from_json(session.service_checks)}
-        if not bound.isdisjoint(checks):
-            end(rows, session)
+    for session in _bound_to(rows, node, checks):
+        end(rows, session)
+
+
+def _bound_to(rows: Rows, node: str, checks: Set[str]) -> list[SessionRow]:
+    return [
+        session
+        for session in _on_node(rows, node)
+        if not checks.isdisjoint((*from_json(session.node_checks), *from_json(session.service_checks)))
+    ]
 
 
 def alive(rows: Rows, among: Iterable[str] | None) -> list[SessionAlive]:
@@ -197,10 +207,11 @@ def _on_node(rows: Rows, node: str) -> list[SessionRow]:
 
 def end_waiting(rows: Rows) -> None:
     """End sessions that earlier commands have left, as many as there is time for."""
-    for waiting in rows.ending_sessions.select("ORDER BY id LIMIT ?", (rows.portion,)):
-        if rows.released >= rows.portion:
-            return
-        _end_now(rows, rows.sessions.need(waiting.id), early=bool(waiting.early))
+    while rows.ending_sessions.count:  # a session's checks may add more
+        for waiting in rows.ending_sessions.select("ORDER BY id LIMIT ?", (rows.portion,)):
+            if rows.released >= rows.portion:
+                return
+            _end_now(rows, rows.sessions.need(waiting.id), early=bool(waiting.early))
 
 
 def end(rows: Rows, session: SessionRow, *, early: bool = False) -> None:
@@ -224,6 +235,18 @@ def _end_now(rows: Rows, session: SessionRow, *, early: bool = False) -> None:
     rows.released += 1 + kv.release_session(rows, session.id, session.behavior, until, early=early)
     rows.released += locks.release_session(rows, session.id, until)
     prepared_queries.delete_of_session(rows, session.id)
+    _fail_session_checks(rows, session)
+
+
+def _fail_session_checks(rows: Rows, session: SessionRow) -> None:
+    """Make the checks that follow an ended session critical. The sessions that are bound to those checks
+    are only queued: ending them here would recurse, and end sessions that a caller is about to end."""
+    if not (checks := session_checks.named(rows, session.node, session.name)):
+        return
+    for bound in _bound_to(rows, session.node, {check.id for check in checks}):
+        if rows.ending_sessions.get(bound.id) is None:
+            rows.ending_sessions.put(EndingSessionRow(bound.id, 0))
+    session_checks.set_status(rows, checks, "critical", f"Session '{session.id}' is invalid")
 
 
 def _touch(rows: Rows, session: str) -> None:

@@ -201,6 +201,8 @@ def _put_node(rows: Rows, command: Register, fields: later.Values) -> bool:
     rows.touch("nodes")
     for service in _services(rows, command.node):
         health.touch_service(rows, service)
+    if rows.feature_level >= 11 and old is not None and old.address != row.address:
+        rows.touch("checks")  # instances without an address of their own have moved, see `_put_service`
     return True
 
 
@@ -215,15 +217,23 @@ def _put_service(rows: Rows, node: str, service: ServiceDefinition, beside: bool
     if old is None:
         timeline.note(rows, "service", row.id, "registered", node=node, service=row.name)
     health.touch_service(rows, row)
+    if rows.feature_level >= 11:
+        rows.touch("instances")
     if old is not None and fold(old.name) != fold(row.name):
         rows.touch("service", fold(old.name))
     if old is None or (old.name, old.tags) != (row.name, row.tags):
         rows.touch("services")
-        if rows.checks.scalar("count(*)", f"WHERE {OWNER} = ?", (f"{node}\0{service.id}",)):
-            rows.touch("checks")  # lists of checks show the name and tags of the service
+        _touch_checks_of(rows, row)  # lists of checks show the name and tags of the service
     elif _has_moved(rows, old, row):
         rows.touch("services")
+        if rows.feature_level >= 11:
+            _touch_checks_of(rows, row)  # Fabio blocks on the list of checks alone
     return True
+
+
+def _touch_checks_of(rows: Rows, service: ServiceRow) -> None:
+    if rows.checks.scalar("count(*)", f"WHERE {OWNER} = ?", (f"{service.node}\0{service.id}",)):
+        rows.touch("checks")
 
 
 def _has_moved(rows: Rows, old: ServiceRow, row: ServiceRow) -> bool:

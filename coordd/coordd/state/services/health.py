@@ -13,17 +13,16 @@ from coordd.messages.entry import UNREADABLE
 from coordd.messages.results import LONGEST_REASON, Trouble, Troubles, trouble_of
 from coordd.messages.validation import MAX_OUTPUT, check_fault
 from coordd.state.access import visible
-from coordd.state.events import timeline
 from coordd.state.events.wall_clock import WallClock
 from coordd.state.limits import Refused, check_text, refuse_for
 from coordd.state.locks import sessions
 from coordd.state.rows import Rows, columns
-from coordd.state.schema import CheckDetailsRow, CheckRow, CheckTimeRow, ServiceRow
-from coordd.state.services import later
+from coordd.state.schema import CheckDetailsRow, CheckRow
+from coordd.state.services import check_rows, later
+from coordd.state.services.check_rows import SERF_HEALTH as SERF_HEALTH
+from coordd.state.services.check_rows import touch_service as touch_service
 from coordd.state.topics import fold
 
-SERF_HEALTH = "serfHealth"
-"""The check of a node that says whether its agent lives. The leader sets it."""
 _SERF_NAME = "Serf Health Status"
 _AFTER = "DeregisterCriticalServiceAfter"
 MOST_CRITICAL = 1000
@@ -67,31 +66,17 @@ def put_checks(
         beside |= later.put(rows, node, "check", check.id, fields)
         if old is not None and old._replace(modify_index=rows.index) == row and not beside:
             continue
-        rows.checks.put(row)
-        if rows.feature_level >= 7 and (old is None or old.status != row.status):
-            rows.check_times.put(CheckTimeRow(node, row.id, rows.now))
-            if old is not None:
-                _note_status(rows, row)
+        check_rows.store(rows, old, row)
         changed += [row] if old is None else [old, row]
         if row.status == "critical":
             critical.add(row.id)
     if not changed:
         return False
-    _touch_services(rows, node, changed)
+    check_rows.touch_services(rows, node, changed)
     rows.touch("checks")
     if critical:
         sessions.end_with_checks(rows, node, critical)
     return True
-
-
-def _note_status(rows: Rows, check: CheckRow) -> None:
-    if check.id == SERF_HEALTH:
-        what = {"passing": "alive", "critical": "silent"}.get(check.status, check.status)
-        timeline.note(rows, "node", check.node, what, node=check.node)
-        return
-    service = rows.services.get(check.node, check.service_id) if check.service_id else None
-    name = service.name if service is not None else ""
-    timeline.note(rows, "check", check.id, check.status, node=check.node, service=name, text=check.output)
 
 
 def _put_definition(rows: Rows, node: str, check: str, definition: str) -> bool:
@@ -115,7 +100,7 @@ def remove_checks(rows: Rows, node: str, ids: Iterable[str]) -> None:
         rows.check_details.delete(node, row.id)
         rows.check_times.delete(node, row.id)
         rows.later_fields.delete(node, "check", row.id)
-    _touch_services(rows, node, gone)
+    check_rows.touch_services(rows, node, gone)
     rows.touch("node", fold(node))
     rows.touch("checks")
     sessions.end_with_checks(rows, node, {row.id for row in gone})
@@ -150,26 +135,6 @@ def nodes_alive(rows: Rows) -> dict[str, bool | None]:
         where = f"WHERE id = ? AND status {status} ORDER BY node"
         alive.update(dict.fromkeys(map(str, rows.checks.column("node", where, (SERF_HEALTH,))), passing))
     return alive
-
-
-def _touch_services(rows: Rows, node: str, checks: Iterable[CheckRow]) -> None:
-    """Wake the watchers of the services that these checks concern. A check of the node concerns all
-    services on it."""
-    owners = {check.service_id for check in checks}
-    if "" in owners:
-        services = rows.services.select("WHERE node = ? ORDER BY id", (node,))
-    else:
-        services = [row for owner in sorted(owners) if (row := rows.services.get(node, owner)) is not None]
-    for service in services:
-        touch_service(rows, service)
-
-
-def touch_service(rows: Rows, service: ServiceRow) -> None:
-    """Wake the watchers of a service, after something that decides its health has changed."""
-    rows.touch("service", fold(service.name))
-    details = rows.service_details.get(service.node, service.id) if rows.service_details.count else None
-    if details is not None and details.mesh_for:
-        rows.touch("mesh", fold(details.mesh_for))
 
 
 # --- critical for too long ---------------------------------------------------------------------------------------------

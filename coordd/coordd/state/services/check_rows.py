@@ -1,0 +1,50 @@
+"""Store a changed check, and wake the watchers of the services that it concerns."""
+
+from collections.abc import Iterable
+
+from coordd.state.events import timeline
+from coordd.state.rows import Rows
+from coordd.state.schema import CheckRow, CheckTimeRow, ServiceRow
+from coordd.state.topics import fold
+
+SERF_HEALTH = "serfHealth"
+"""The check of a node that says whether its agent lives. The leader sets it."""
+
+
+def store(rows: Rows, old: CheckRow | None, new: CheckRow) -> None:
+    """Write a check, and record when its status changed."""
+    rows.checks.put(new)
+    if rows.feature_level >= 7 and (old is None or old.status != new.status):
+        rows.check_times.put(CheckTimeRow(new.node, new.id, rows.now))
+        if old is not None:
+            _note_status(rows, new)
+
+
+def _note_status(rows: Rows, check: CheckRow) -> None:
+    if check.id == SERF_HEALTH:
+        what = {"passing": "alive", "critical": "silent"}.get(check.status, check.status)
+        timeline.note(rows, "node", check.node, what, node=check.node)
+        return
+    service = rows.services.get(check.node, check.service_id) if check.service_id else None
+    name = service.name if service is not None else ""
+    timeline.note(rows, "check", check.id, check.status, node=check.node, service=name, text=check.output)
+
+
+def touch_services(rows: Rows, node: str, checks: Iterable[CheckRow]) -> None:
+    """Wake the watchers of the services that these checks concern. A check of the node concerns all
+    services on it."""
+    owners = {check.service_id for check in checks}
+    if "" in owners:
+        services = rows.services.select("WHERE node = ? ORDER BY id", (node,))
+    else:
+        services = [row for owner in sorted(owners) if (row := rows.services.get(node, owner)) is not None]
+    for service in services:
+        touch_service(rows, service)
+
+
+def touch_service(rows: Rows, service: ServiceRow) -> None:
+    """Wake the watchers of a service, after something that decides its health has changed."""
+    rows.touch("service", fold(service.name))
+    details = rows.service_details.get(service.node, service.id) if rows.service_details.count else None
+    if details is not None and details.mesh_for:
+        rows.touch("mesh", fold(details.mesh_for))

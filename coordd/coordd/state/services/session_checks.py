@@ -1,0 +1,59 @@
+"""Checks of type `session`, as in Consul 1.21, from feature level 11 on.
+
+Such a check names a session in `SessionName` of its definition. It turns passing when a session with
+that name is created on its node, and critical when the session ends.
+"""
+
+import msgspec
+
+from coordd.messages.command import CheckStatus
+from coordd.messages.entry import UNREADABLE
+from coordd.state.rows import Rows
+from coordd.state.schema import CheckRow
+from coordd.state.services import check_rows
+from coordd.state.topics import fold
+
+_TYPE = "session"
+_LEVEL = 11
+
+
+class _Definition(msgspec.Struct, frozen=True, rename="pascal"):
+    session_name: str = ""
+
+
+def follows_a_session(rows: Rows, check: CheckRow) -> bool:
+    return rows.feature_level >= _LEVEL and check.type == _TYPE
+
+
+def named(rows: Rows, node: str, session_name: str) -> list[CheckRow]:
+    """Return the checks on a node that follow sessions with this name."""
+    if rows.feature_level < _LEVEL or not (node and session_name and rows.check_details.count):
+        return []
+    checks = rows.checks.select("WHERE node = ? AND type = ? ORDER BY id", (node, _TYPE))
+    return [check for check in checks if _session_name(rows, check) == session_name]
+
+
+def fail_all(rows: Rows) -> None:
+    """Make all session checks critical after a restore, which brings back no sessions."""
+    if rows.feature_level >= _LEVEL:
+        for check in rows.checks.select("WHERE type = ? AND status <> 'critical' ORDER BY node, id", (_TYPE,)):
+            if _session_name(rows, check):
+                set_status(rows, [check], "critical", "Session was ended by a restore")
+
+
+def set_status(rows: Rows, checks: list[CheckRow], status: CheckStatus, output: str) -> None:
+    """Change the status and output of checks on one node. The caller ends the sessions bound to them."""
+    node = checks[0].node
+    for check in checks:
+        check_rows.store(rows, check, check._replace(status=status, output=output, modify_index=rows.index))
+    check_rows.touch_services(rows, node, checks)
+    rows.touch("checks")
+    rows.touch("node", fold(node))
+
+
+def _session_name(rows: Rows, check: CheckRow) -> str:
+    details = rows.check_details.get(check.node, check.id)
+    try:
+        return msgspec.json.decode(details.definition, type=_Definition).session_name if details else ""
+    except UNREADABLE:
+        return ""
