@@ -304,9 +304,7 @@ class Application:
             keep = await filtering.of_request(outcome.filter, request, self._plans.aside) if outcome.filter else None
             if simple and not slow:
                 return await settled(self._planned(endpoint, outcome, request, incoming, keep))
-            found = await caller.read_as_asked(outcome.query)
-            if outcome.beside and options.index and isinstance(again := await _outcome(endpoint, request), Read):
-                outcome = again
+            outcome, found = await _read_with_inputs(endpoint, outcome, request)
             show = partial(_shown_or_fault, endpoint, outcome, request, keep)
             if slow:
                 about = (_woken_key(request), *caller.about_cache.items())
@@ -397,6 +395,19 @@ async def _run_if_allowed(endpoint: Endpoint, request: Request) -> Outcome:
 async def _outcome(endpoint: Endpoint, request: Request) -> Outcome:
     outcome = endpoint.run(request)
     return outcome if isinstance(outcome, Outcome) else await outcome
+
+
+async def _read_with_inputs(endpoint: Endpoint, outcome: Read, request: Request) -> tuple[Read, ReadResult]:
+    """Run a read. If the endpoint's function has read other queries, call it again, so that no part of
+    the response is older than its index."""
+    caller = request.cluster
+    repeats = outcome.waits and bool(caller.inputs if caller.options.index else caller.indexed_inputs)
+    result = await caller.read_as_asked(outcome.query)
+    if not repeats or not isinstance(again := await _outcome(endpoint, request), Read):
+        return outcome, result
+    if again.query != outcome.query:
+        result = msgspec.structs.replace(await caller.read(again.query), index=result.index)
+    return again, result
 
 
 def _packed(answer: Answer, about: Mapping[str, str], request: Request) -> Reply:

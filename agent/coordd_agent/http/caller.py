@@ -1,16 +1,20 @@
 """Asks the cluster for an HTTP request, with the token, consistency and time limit of that request."""
 
+import asyncio
 import random
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import TypeVar
+
+import msgspec
 
 from coordd.access.authorizer import Authorizer
 from coordd.client import request_types
 from coordd.errors import CoorddError
 from coordd.messages.client import Read, ReadResult, ReplyBody
 from coordd.messages.command import Command, Done, LockGrant
-from coordd.messages.query import Query
+from coordd.messages.query import ListCoordinates, Query
+from coordd.types import Index
 from coordd_agent.cluster.client import understood
 from coordd_agent.http.parameters import DEFAULT_READ, ReadOptions
 from coordd_agent.requests.datacenters import Datacenter
@@ -33,6 +37,7 @@ class Caller:
         "_deadline",
         "_wait_until",
         "about_cache",
+        "inputs",
         "judged",
         "options",
         "requests",
@@ -52,6 +57,8 @@ class Caller:
         self.token = shown or default
         self.judged = False
         """Whether servers or the agent have been asked what the token may do."""
+        self.inputs: dict[Query, Index] = {}
+        """The queries that this request has read so far, with the index of each result."""
         self.options: ReadOptions = DEFAULT_READ
         self.about_cache: dict[str, str] = {}
         """Headers that say whether the answer came from the agent's cache."""
@@ -59,6 +66,11 @@ class Caller:
         self._authorizer = authorizer
         self._deadline = time.monotonic() + REQUEST_S
         self._wait_until = 0.0
+
+    @property
+    def indexed_inputs(self) -> dict[Query, Index]:
+        """The inputs without coordinates, which only sort and change all the time. Consul ignores them too."""
+        return {query: index for query, index in self.inputs.items() if not isinstance(query, ListCoordinates)}
 
     def at(self, there: Datacenter) -> "Caller":
         """Return the client for another datacenter, where the agent's default token means nothing."""
@@ -69,7 +81,9 @@ class Caller:
 
     async def read(self, query: Query) -> ReadResult:
         """Return the result of a query at once, even if the request has an `index` to wait for."""
-        return await self.ask(Read(query, self.options.consistency, self.options.max_stale_ms), ReadResult)
+        result = await self.ask(Read(query, self.options.consistency, self.options.max_stale_ms), ReadResult)
+        self.inputs[query] = result.index
+        return result
 
     async def find(self, query: Query, kind: type[T]) -> T:
         """Read at once, and return the value of the result, which must be of this kind."""
@@ -81,11 +95,33 @@ class Caller:
 
     async def read_as_asked(self, query: Query) -> ReadResult:
         """Return the result of a query: after a change if the request has an `index`, or from the
-        cache if it has `cached`."""
+        cache if it has `cached`.
+
+        The index also covers the earlier reads of this request, and a change to any of them ends the
+        wait. So the caller must repeat those reads afterwards.
+        """
         options = self.options
-        if not options.index:
-            return await (self._read_cached(query) if options.cached else self.read(query))
-        return await self.read_behind(query, options.index)
+        if options.cached and not options.index:
+            return await self._read_cached(query)
+        inputs = self.indexed_inputs
+        if not inputs.keys() - {query}:
+            return await (self.read_behind(query, options.index) if options.index else self.read(query))
+        index = max(inputs.values())
+        if index <= options.index:
+            index = max(index, (await self.first_change({query, *inputs})).index)
+        result = await self.read(query)
+        return msgspec.structs.replace(result, index=max(index, result.index))
+
+    async def first_change(self, queries: Iterable[Query]) -> ReadResult:
+        """Return the result of the first query to pass the request's `index`, or of any when `wait` is over."""
+        reads = [asyncio.ensure_future(self.read_behind(query, self.options.index)) for query in queries]
+        try:
+            done, _ = await asyncio.wait(reads, return_when=asyncio.FIRST_COMPLETED)
+            return max((one.result() for one in done), key=lambda result: result.index)
+        finally:
+            for one in reads:
+                one.cancel()
+            await asyncio.gather(*reads, return_exceptions=True)
 
     async def read_behind(self, query: Query, index: int) -> ReadResult:
         """Return the result after the next change behind this index, or when `wait` is over."""
@@ -96,7 +132,9 @@ class Caller:
             self._wait_until = time.monotonic() + options.wait_s * spread
         wait_s = max(0.0, self._wait_until - time.monotonic())
         body = Read(query, options.consistency, options.max_stale_ms, index, int(wait_s * 1000))
-        return request_types.expect(await self.requests.ask(body, self.token, wait_s + REQUEST_S), ReadResult)
+        reply = await self.requests.ask(body, self.token, wait_s + REQUEST_S)
+        self.allow(REQUEST_S)  # the wait does not count against the reads that follow it
+        return request_types.expect(reply, ReadResult)
 
     async def _read_cached(self, query: Query) -> ReadResult:
         self.judged = True

@@ -15,7 +15,9 @@ The function gets the request and returns what is to be done:
 `Answer`. It must depend on nothing but the result.
 
 An endpoint that needs several steps is a coroutine. It asks the cluster through `request.cluster`
-and the agent through `request.agent`, and returns one of the three at the end.
+and the agent through `request.agent`, and returns one of the three at the end. If it reads the cluster
+before it returns a `Read`, a blocking request waits for those results too, and the function is
+called again after the `Read`.
 
 `application.py` does what is the same for all endpoints: token, consistency, blocking by index,
 `filter=`, headers, limits, JSON, and errors of `coordd.errors`, which become Consul's status and
@@ -89,9 +91,6 @@ class Read(msgspec.Struct, Generic[T], frozen=True):
     """Whether an `index` makes the read wait for a change. If not, the reply always has index 1, so nobody waits."""
     fresh: bool = False
     """Whether `cached` is ignored: locks are built on keys and sessions."""
-    beside: bool = False
-    """Whether `show` also uses results of earlier reads. Then the function is called again after a
-    wait."""
 
 
 class Write(msgspec.Struct, Generic[T], frozen=True):

@@ -184,6 +184,8 @@ class Definition(Check, frozen=True):
     """The definition of a check that no agent runs. The catalog keeps it for clients that ask."""
 
     takes_unknown_fields: ClassVar[bool] = True
+    session_name: str = ""
+    """For a check of type `session`: it passes while a session with this name lives on its node."""
 
 
 _NOT_SHOWN = frozenset({"Args", "Name", "Notes", "Status"}) | {

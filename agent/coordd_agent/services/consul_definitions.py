@@ -26,6 +26,12 @@ _META_KEYS, _META_KEY_LENGTH, _META_VALUE_LENGTH = 64, 128, 512
 _META_KEY = re.compile(r"[A-Za-z0-9_-]+")
 
 
+class NamedPort(msgspec.Struct, frozen=True, rename="pascal"):
+    name: str = ""
+    port: int = 0
+    default: bool = False
+
+
 class ConsulService(GivenToAgent, msgspec.Struct, frozen=True, rename="pascal"):
     kind: str = ""
     socket_path: str = ""
@@ -34,6 +40,7 @@ class ConsulService(GivenToAgent, msgspec.Struct, frozen=True, rename="pascal"):
     token: str = ""
     proxy: Any = None
     connect: dict[str, Any] = {}
+    ports: list[NamedPort] = []
     namespace: str = ""
     partition: str = ""
 
@@ -70,7 +77,7 @@ IN_REQUESTS: Mapping[str, str] = {
 def to_service(given: ConsulService) -> ServiceWithChecks:
     """Convert a service with its checks. Raises: InvalidError."""
     described = read(given)
-    service = with_possible_ports(described.definition)
+    service = with_possible_ports(with_default_port(described.definition, given.ports))
     if not service.name:
         raise InvalidError("Missing service name")
     if is_unspecified(service.address):
@@ -89,6 +96,15 @@ def to_service(given: ConsulService) -> ServiceWithChecks:
     specs = {spec.id: spec for spec in numbered(service.id, checks)}  # the last one of an id counts
     definition = msgspec.structs.replace(service, tagged_addresses=_with_own_address(service))
     return ServiceWithChecks(definition, tuple(specs.values()), given.token, described.later)
+
+
+def with_default_port(service: ServiceDefinition, ports: list[NamedPort]) -> ServiceDefinition:
+    """Return the service with the default of its named ports, or the first, unless it has a port."""
+    if not ports:
+        return service
+    port = service.port or next((one for one in ports if one.default), ports[0]).port
+    log.warning("service %s is registered with port %d alone: named ports (Ports) are not stored", service.name, port)
+    return msgspec.structs.replace(service, port=port)
 
 
 def with_possible_ports(service: ServiceDefinition) -> ServiceDefinition:

@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 
 from coordd.access.authorizer import Authorizer
+from coordd.client import request_types
 from coordd.errors import ConflictError, CoorddError, DeniedError
 from coordd.messages.query import (
     Catalog,
@@ -51,7 +52,7 @@ from coordd_agent.http.services.selection import (
     instances_of,
     mesh_instances,
     node_meta,
-    of_peer,
+    unless_peer,
 )
 from coordd_agent.http.services.server_service import entries, server_of
 from coordd_agent.http.shapes import CatalogService, Node, NodeWithServices, Service
@@ -124,37 +125,42 @@ async def _nodes(request: Request) -> Read[list[Node]]:
     ordered = await in_order(request)
 
     def show(found: Nodes) -> Json:
-        shown = [documents.node(one, request.agent.datacenter) for one in found.nodes if has_meta(one.meta, wanted)]
+        nodes = unless_peer(request, found.nodes)
+        shown = [documents.node(one, request.agent.datacenter) for one in nodes if has_meta(one.meta, wanted)]
         return ordered(shown, lambda one: one["Node"])
 
-    return Read(ListNodes(), show, filter="node", beside=bool(request.first("near")))
+    return Read(ListNodes(), show, filter="node")
 
 
 async def _services(request: Request) -> Read[dict[str, list[str]]] | Answer:
     wanted = node_meta(request)
     if expression := request.first("filter"):
-        return await _services_that_fit(request, ListServices(tuple(wanted.items())), expression)
+        return await _services_that_fit(request, wanted, expression)
     authorizer = await request.cluster.authorizer()
 
     def show(found: ServiceNames) -> Json:
         names = dict(found.services)
         if request.agent.servers and not wanted and may_see_service(authorizer, SERVERS):
             names.setdefault(SERVERS, ())
-        return dict(sorted(names.items()))
+        return dict(sorted(unless_peer(request, names.items())))
 
     return Read(ListServices(tuple(wanted.items())), show)
 
 
-async def _services_that_fit(request: Request, query: ListServices, expression: str) -> Answer:
+async def _services_that_fit(request: Request, wanted: dict[str, str], expression: str) -> Answer:
     """Return the services with an instance that fits, with the tags of those instances."""
     keep = await asyncio.to_thread(compiled, "catalog service", expression)
-    listed = await request.cluster.read_as_asked(query)
-    names = [name for name, _ in listed.value.services] if isinstance(listed.value, ServiceNames) else []
+    await entries(request, SERVERS)  # so that the wait also covers the servers' nodes
+    listed = await request.cluster.read_as_asked(ListServices(tuple(wanted.items()), instances=True))
+    names = [name for name, _ in request_types.expect(listed.value, ServiceNames).services]
+    by_name = await instances_of(request.cluster, unless_peer(request, names))
+    if SERVERS not in by_name:
+        by_name[SERVERS] = tuple(unless_peer(request, await entries(request, SERVERS)))
     instances = [
         documents.catalog_service(one.node, one.service, request.agent.datacenter)
-        for name, found in (await instances_of(request.cluster, names)).items()
+        for name, found in sorted(by_name.items())
         for one in found
-        if one.service.service.name == name
+        if one.service.service.name == name and has_meta(one.node.meta, wanted)
     ]
     tags: dict[str, set[str]] = {}
     for one in await asyncio.to_thread(keep, instances):
@@ -173,14 +179,12 @@ async def _instances(request: Request, *, mesh: bool = False) -> Read[list[Catal
         known = mesh_instances(found.entries, service) if mesh else found.entries or servers
         shown = [
             documents.catalog_service(one.node, one.service, datacenter)
-            for one in by_id(known)
-            if not of_peer(request) and has_meta(one.node.meta, wanted) and has_tags(one.service.service, request)
+            for one in by_id(unless_peer(request, known))
+            if has_meta(one.node.meta, wanted) and has_tags(one.service.service, request)
         ]
         return ordered(shown, lambda one: one["Node"])
 
-    return Read(
-        ServiceHealth(service, mesh), show, filter="catalog service", beside=bool(servers or request.first("near"))
-    )
+    return Read(ServiceHealth(service, mesh), show, filter="catalog service")
 
 
 def named(request: Request, what: str, missing: str) -> str:
@@ -212,9 +216,8 @@ async def _one_node(
     authorizer = await request.cluster.authorizer()
 
     def show(found: Catalog) -> Json:
-        if not found.entries:
+        if (entry := next(iter(unless_peer(request, found.entries)), None)) is None:
             return absent
-        (entry,) = found.entries
         known = sorted([*entry.services, *_own(request, entry, authorizer)], key=lambda one: one.service.id.lower())
         services = [documents.service(one) for one in known]
         return {"Node": documents.node(entry.node, request.agent.datacenter), "Services": shape(services)}

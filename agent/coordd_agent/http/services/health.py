@@ -24,7 +24,7 @@ from coordd_agent.http.services.selection import (
     in_order,
     mesh_instances,
     node_meta,
-    of_peer,
+    unless_peer,
 )
 from coordd_agent.http.services.server_service import entries
 from coordd_agent.http.shapes import Check
@@ -61,15 +61,16 @@ async def _instances(request: Request, *, mesh: bool = False) -> Read[list[shape
 
     def fits(one: HealthEntry, only_passing: bool) -> bool:
         return (
-            not of_peer(request)
-            and has_meta(one.node.meta, wanted)
+            has_meta(one.node.meta, wanted)
             and has_tags(one.service.service, request)
             and not (only_passing and any(check.check.status != "passing" for check in one.checks))
         )
 
     def show(found: Health, only_passing: bool) -> Json:
         known = mesh_instances(found.entries, service) if mesh else found.entries or servers
-        fitting = ordered(by_id(one for one in known if fits(one, only_passing)), lambda one: one.node.node)
+        fitting = ordered(
+            by_id(one for one in unless_peer(request, known) if fits(one, only_passing)), lambda one: one.node.node
+        )
         if not near:
             fitting = sorted(fitting, key=lambda one: distance(request.agent.here, one.service.later))
         return [documents.health_entry(one, request.agent.datacenter) for one in fitting]
@@ -80,7 +81,6 @@ async def _instances(request: Request, *, mesh: bool = False) -> Read[list[shape
         _if_passing(request, show),
         filter="health entry",
         streamed=not near,
-        beside=near or bool(servers),
     )
 
 
@@ -103,7 +103,7 @@ def _if_passing(request: Request, show: Callable[[Health, bool], Json]) -> Calla
 
 async def _of_node(request: Request) -> Read[list[Check]]:
     query = ListChecks(node=named(request, "node", "Missing node name"))
-    return Read(query, lambda found: [check(one) for one in found.checks], filter="check")
+    return Read(query, lambda found: [check(one) for one in unless_peer(request, found.checks)], filter="check")
 
 
 async def _of_service(request: Request) -> Read[list[Check]]:
@@ -124,10 +124,10 @@ async def _checks(request: Request, query: ListChecks) -> Read[list[Check]]:
     ordered = await in_order(request)
 
     def show(found: Checks) -> Json:
-        shown = [check(one) for one in found.checks if not wanted or one.node in nodes]
+        shown = [check(one) for one in unless_peer(request, found.checks) if not wanted or one.node in nodes]
         return ordered(shown, lambda one: one["Node"])
 
-    return Read(query, show, filter="check", beside=bool(wanted or request.first("near")))
+    return Read(query, show, filter="check")
 
 
 def _times(request: Request) -> Read:

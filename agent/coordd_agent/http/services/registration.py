@@ -25,7 +25,7 @@ from coordd_agent.catalog.node_ids import is_id
 from coordd_agent.http import shapes
 from coordd_agent.http.errors import HttpError
 from coordd_agent.services.consul_checks import Definition, definition_text, kind_name
-from coordd_agent.services.consul_definitions import weights_fault, with_possible_ports
+from coordd_agent.services.consul_definitions import NamedPort, weights_fault, with_default_port, with_possible_ports
 from coordd_agent.services.consul_fields import GivenCheck, GivenToCatalog, GivenWithService, document, read, read_node
 
 _STATUSES: dict[str, CheckStatus] = {"": "critical", "critical": "critical", "passing": "passing"}
@@ -54,6 +54,10 @@ class Service(GivenToCatalog, msgspec.Struct, frozen=True, rename="pascal"):
     socket_path: str = ""
     proxy: shapes.Proxy = {}
     connect: shapes.Connect = {}
+    ports: list[NamedPort] = []
+    content_hash: str = ""
+    datacenter: str = ""
+    """Ignored, like `content_hash`: a service that was read from an agent has both."""
     create_index: int = 0
     modify_index: int = 0
     namespace: str = ""
@@ -125,7 +129,7 @@ def uuid_fault(text: str) -> str:
 
 def described_service(given: Service) -> dict[str, Any]:
     described = read(given)
-    service = with_possible_ports(described.definition)
+    service = with_possible_ports(with_default_port(described.definition, given.ports))
     if not service.name:
         raise HttpError(400, "Must provide service name with ID")
     if is_unspecified(service.address):

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from ipaddress import IPv4Address, IPv6Address, ip_address
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, TypeVar
 
 from coordd.messages.command import ServiceDefinition
 from coordd.messages.query import (
@@ -26,6 +26,8 @@ NODE_META = Parameter("node-meta", "Only on nodes with this metadata, `key:value
 TAG = Parameter("tag", "Only instances with this tag", repeated=True)
 
 _AT_ONCE = 16
+
+T = TypeVar("T")
 
 Order: TypeAlias = Callable[[list[Any], Callable[[Any], str]], Json]
 """Sorts items. The second argument returns the node of an item."""
@@ -78,9 +80,9 @@ def node_meta(request: Request) -> dict[str, str]:
     return {key: value for key, _, value in pairs}
 
 
-def of_peer(request: Request) -> bool:
-    """Return whether the request asks for instances of another cluster. There are none."""
-    return bool(request.first("peer"))
+def unless_peer(request: Request, items: Iterable[T]) -> Iterable[T]:
+    """Return this cluster's items, or none if the request has `peer=`: coordd imports nothing from peers."""
+    return () if request.first("peer") else items
 
 
 def has_meta(meta: Mapping[str, str], wanted: Mapping[str, str]) -> bool:

@@ -19,6 +19,7 @@ from coordd.messages.query import (
     ListChecks,
     ListServices,
     NodeCatalog,
+    Query,
     ServiceNames,
 )
 from coordd.messages.results import Trouble, Troubles, status_of, trouble_of
@@ -84,16 +85,10 @@ async def _of_older_servers(request: Request) -> Troubles:
 
 async def _next_change(request: Request) -> ReadResult:
     """Return the newest of two reads, of checks and of services. With an `index`, wait for either."""
-    queries = ListChecks(only_index=True), ListServices()
-    reads = [asyncio.ensure_future(request.cluster.read_as_asked(query)) for query in queries]
-    waits = bool(read_options(request.parameters).index)
-    try:
-        done, _ = await asyncio.wait(reads, return_when=asyncio.FIRST_COMPLETED if waits else asyncio.ALL_COMPLETED)
-        return max((one.result() for one in done), key=lambda found: found.index)
-    finally:
-        for one in reads:
-            one.cancel()
-        await asyncio.gather(*reads, return_exceptions=True)
+    queries: tuple[Query, ...] = ListChecks(only_index=True), ListServices()
+    if request.cluster.options.index:
+        return await request.cluster.first_change(queries)
+    return max(await asyncio.gather(*map(request.cluster.read, queries)), key=lambda result: result.index)
 
 
 async def _services_on(request: Request, nodes: Iterable[str]) -> set[str]:

@@ -340,7 +340,7 @@ async def test_who_waits_is_told_of_a_node_that_came_meanwhile(filled: Served, p
     target = f"/v1/{path}?node-meta=rack:r1"
     before = await filled.get(target)
     waiting = asyncio.create_task(filled.get(f"{target}&index={before.index}&wait=1m"))
-    await eventually(lambda: len(filled.cluster.subscribed) == 1)
+    await eventually(lambda: len(filled.cluster.subscribed) == 2)
     new = {**EXTERNAL, "Node": "ext-9", "ID": ""}
     assert (await filled.put("/v1/catalog/register", new)).json is True
     assert len((await asyncio.wait_for(waiting, 30)).json) > len(before.json)
