@@ -23,6 +23,7 @@ MINIMUM = {
     "restart_endpoint": 1,
     "pause_leader": 1,
     "pause_endpoint": 1,
+    "lag_replicas": 1,
     "lose_quorum": 1,
 }
 

@@ -24,6 +24,8 @@ MAX_OVERTIME_S = 600.0
 """How much longer than requested a run may take to reach its minimum of activity."""
 OUTAGE_S = 8.0
 """Duration of a loss of quorum. It exceeds the 7 s after which servers give up a request."""
+_LAGS = 3
+"""How often one fault makes each pair of a follower and an agent lag."""
 
 KEYS = ("a/0", "a/1", "a/2", "a/\xff", "b/0", "b/1", "b/\0", "b/\xfd1")
 LARGE_KEYS = tuple(f"c/{number}" for number in range(8))
@@ -242,27 +244,53 @@ class Workload:
         """Inject one fault at a time, each kind once in a random order and then again."""
         random = self._random("faults")
         end = self._client.now() + seconds
-        kinds = ["kill_leader", "restart_endpoint", "pause_leader", "pause_endpoint"]
+        kinds = ["kill_leader", "restart_endpoint", "pause_leader", "pause_endpoint", "lag_replicas"]
         rounds = (random.sample(kinds, len(kinds)) + ["lose_quorum"] * (turn % 3 == 0) for turn in itertools.count())
         for kind in itertools.chain.from_iterable(rounds):
             await asyncio.sleep(random.uniform(1.5, 2.5))
             overtime = self._client.now() - end
             if overtime > MAX_OVERTIME_S or (overtime > 0 and not shortfalls(self._history)):
                 return
-            victims = [random.choice(self._target.endpoints) if kind.endswith("endpoint") else await self._leader()]
-            duration = random.uniform(0.2, 2.5)
-            if kind == "lose_quorum":
-                victims.append(random.choice([server for server in self._target.servers if server not in victims]))
-                duration = OUTAGE_S
             self._history.faults.append((self._client.now(), kind))
-            inject, repair = (Process.pause, Process.resume) if "pause" in kind else (Process.kill, Process.start)
-            for victim in victims:
-                victim.check_alive()
-                inject(victim)
-            await asyncio.sleep(duration)
-            for victim in victims:
-                repair(victim)
+            await (self._lag_replicas() if kind == "lag_replicas" else self._interrupt(kind, random))
             await self._recover()
+
+    async def _interrupt(self, kind: str, random: Random) -> None:
+        """Kill or pause processes, and bring them back after some time."""
+        victims = [random.choice(self._target.endpoints) if kind.endswith("endpoint") else await self._leader()]
+        duration = random.uniform(0.2, 2.5)
+        if kind == "lose_quorum":
+            victims.append(random.choice([server for server in self._target.servers if server not in victims]))
+            duration = OUTAGE_S
+        inject, repair = (Process.pause, Process.resume) if "pause" in kind else (Process.kill, Process.start)
+        for victim in victims:
+            victim.check_alive()
+            inject(victim)
+        await asyncio.sleep(duration)
+        for victim in victims:
+            repair(victim)
+
+    async def _lag_replicas(self) -> None:
+        """Provoke stale reads: pause a follower and an agent, write past them, and resume them while
+        reads wait. Large values make catching up take several round trips."""
+        target, execute = self._target, self._client.execute
+        leader = await self._leader()
+        followers = [server for server in target.servers if server is not leader]
+        agents = [[endpoint] for endpoint in target.endpoints if endpoint not in target.servers]
+        for follower, agent in list(itertools.product(followers, agents or [[]])) * _LAGS:
+            victims = [follower, *agent]
+            writer = next(index for index, endpoint in enumerate(target.endpoints) if endpoint not in victims)
+            for victim in victims:
+                victim.pause()
+            for key in (*LARGE_KEYS[:2], KEYS[0]):
+                await execute(writer, Request((Put(key, next(self._values) + LARGE * (key in LARGE_KEYS)),)), 1.0)
+            reads = asyncio.gather(
+                *(execute(endpoint, Request((Get(key),))) for endpoint in self._client.endpoints for key in KEYS)
+            )
+            await asyncio.sleep(0.03)
+            for victim in victims:
+                victim.resume()
+            await reads
 
     async def _leader(self) -> Process:
         async with _deadline("a leader"):
