@@ -10,7 +10,16 @@ from typing import TypeVar
 
 from coordd.access.authorizer import Authorizer
 from coordd.client import request_types
-from coordd.errors import CoorddError, DeniedError, FutureError, OutcomeUnknownError, request_error
+from coordd.errors import (
+    CoorddError,
+    DeniedError,
+    FutureError,
+    NoLeaderError,
+    NotLeaderError,
+    OutcomeUnknownError,
+    TimedOutError,
+    request_error,
+)
 from coordd.messages.client import (
     Body,
     Consistency,
@@ -60,6 +69,8 @@ from coordd_agent.requests.routing import Requests, time_left
 
 REQUEST_S = 7.0
 """Time limit of a request that does not wait for others, as in etcd."""
+LEADER_TIMEOUT_S = 2.0
+"""How long a read waits for the leader if any other server may answer instead."""
 KEPT_S = 5.0
 """How long the leader is remembered."""
 MAX_HELD_BYTES = 256 * 1024 * 1024
@@ -237,10 +248,15 @@ class Caller:
 
     async def look(self, operation: Operation, consistency: Consistency = "default") -> KvOutcome:
         """Run an operation that only reads. A `stale` read goes on to the leader if its server has
-        not applied a revision that this agent has already reported."""
+        not applied a revision that this agent has already reported. After a restart the agent
+        doesn't know what it reported, so it tries the leader first."""
         query, reported = KvRead(operation), self.cluster.revision
         if consistency != "stale":
             return self._seen(await self.read(query, KvOutcome, consistency))
+        if not reported:
+            with suppress(TimeoutError, NoLeaderError, NotLeaderError, TimedOutError):
+                async with asyncio.timeout(min(LEADER_TIMEOUT_S, time_left(self._deadline) / 2)):
+                    return await self.look(operation)
         try:
             outcome = await self.read(query, KvOutcome, "stale")
             if outcome.revision >= reported:

@@ -39,7 +39,7 @@ from coordd.messages.client import Consistency, Read, ReadResult
 from coordd.messages.keyspace import BEHIND_ALL, GetHistory, HistoryInfo, KvEvents, ListKvEvents
 from coordd.places import OverShareError
 from coordd.types import Index
-from coordd_agent.etcd.caller import REQUEST_S, Caller
+from coordd_agent.etcd.caller import LEADER_TIMEOUT_S, REQUEST_S, Caller
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.connection.wire import Message
 from coordd_agent.etcd.errors import EtcdError
@@ -54,8 +54,6 @@ WAIT_MS = 30_000
 FRAGMENT_BYTES = 1536 * 1024
 PAUSE_S = 0.2
 """Pause before the cluster is asked again after an error."""
-LEADER_TIMEOUT_S = 2.0
-"""How long a progress request waits for the leader before it turns to any server."""
 _PARALLEL_READS = 16
 """Maximum number of concurrent reads for the progress requests of one stream."""
 _NO_WATCH = -1
