@@ -5,6 +5,7 @@ import json
 import os
 import signal
 import subprocess
+import sys
 import tempfile
 import urllib.request
 from collections.abc import Callable, Iterator, Sequence
@@ -86,6 +87,8 @@ class Deployment:
 @contextmanager
 def deployment() -> Iterator[Deployment]:
     """Run a deployment. After an error, print the end of each program's log."""
+    # The programs have process groups of their own, so only the exit stack stops them.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
     with tempfile.TemporaryDirectory() as name, ExitStack() as stack:
         try:
             yield Deployment(Path(name), stack)
