@@ -4,6 +4,7 @@ order, so all servers at the same index answer alike, without what the token may
 from collections import Counter
 from collections.abc import Callable, Iterable
 from hashlib import blake2b
+from itertools import chain
 from typing import Any, NamedTuple, get_args
 
 from msgspec.structs import replace
@@ -101,11 +102,22 @@ def is_common(query: q.Query, authorizer: Authorizer) -> bool:
 
 # --- catalog and health -----------------------------------------------------------------------------------------------
 
+_MAX_LATER_FIELDS = 8
+_NODE_FIELDS = (
+    "later_fields AS later, json_each(later.fields) AS field WHERE later.node = nodes.node AND thing = 'node'"
+)
+
 
 def _list_nodes(rows: Rows, query: q.ListNodes, authorizer: Authorizer, accessor: str) -> q.QueryResult:
     readable = visible.where(authorizer, "node", "nodes", "node", "node")
-    chosen = f"WHERE {readable.text} AND ? IN ('', node_id) AND ? IN ('', address) ORDER BY node"
-    found = rows.nodes.select(chosen, (*readable.values, query.node_id, query.address))
+    chosen = f"WHERE {readable.text} AND ? IN ('', node_id) AND ? IN ('', address)"
+    if len(query.later) > _MAX_LATER_FIELDS:
+        raise Refused("invalid", f"too many node fields in one query: the limit is {_MAX_LATER_FIELDS}")
+    if query.later:
+        matches = " OR ".join(["(field.key = ? AND field.value = ?)"] * len(query.later))
+        chosen += f" AND EXISTS (SELECT 1 FROM {_NODE_FIELDS} AND ({matches}))"  # noqa: S608  placeholders only
+    values = (*readable.values, query.node_id, query.address, *chain.from_iterable(query.later))
+    found = rows.nodes.select(f"{chosen} ORDER BY node", values)
     return q.Nodes(tuple(views.node(rows, one) for one in found if authorizer.sees(one.node)))
 
 
