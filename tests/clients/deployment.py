@@ -93,8 +93,8 @@ def deployment() -> Iterator[Deployment]:
         try:
             yield Deployment(Path(name), stack)
         except BaseException:
-            for log in sorted(Path(name).glob("*.log")):
-                print(f"--- end of {log.name} ---\n{log.read_text(errors='replace')[-4000:]}")
+            for log in [*sorted(Path(name).glob("*.log")), *Path(name).glob("coordd/agent-*/*log")]:
+                print(f"--- end of {log.relative_to(name)} ---\n{log.read_text(errors='replace')[-4000:]}")
             raise
 
 
