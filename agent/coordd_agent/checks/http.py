@@ -11,7 +11,7 @@ clouds offer credentials there.
 import asyncio
 import base64
 import re
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Mapping
 from typing import NamedTuple
 from urllib.parse import SplitResult, quote, unquote, urljoin, urlsplit
 
@@ -23,7 +23,13 @@ _USER_AGENT = "coordd-agent health check"
 MAX_REDIRECTS = 10
 MAX_HEADERS = 1_000
 BODY_S = 1.0
-"""Longest wait for the body once the status is known."""
+"""Longest wait for the part of the body that is shown, once the status is known."""
+MAX_BODY_BYTES = 32 * 1024 * 1024
+"""How much of a body is read. Most of it is discarded, but closing earlier would fail the service's write."""
+_MIN_CHUNK_BYTES = 512
+"""What a chunk counts as at least, which bounds the number of chunks."""
+_READ_BYTES = 256 * 1024
+_BRACKETED_HOST = re.compile(r"\A((?:[A-Za-z][A-Za-z0-9+.-]*:)?//(?:[^/?#]*@)?)\[([^\]:/?#]+)\]")
 _STATUS_LINE = re.compile(rb"HTTP/\d(?:\.\d)? (\d{3})(?: (.*?))?\s*")
 _METHOD = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
 """A token as defined in RFC 9110."""
@@ -49,14 +55,14 @@ class _HttpResponse(NamedTuple):
 
 async def http(spec: CheckSpec, network: Network) -> Outcome:
     ends = asyncio.get_running_loop().time() + spec.timeout_ms / 1000
-    request = _Request(spec.method, spec.http, spec.headers, spec.body.encode())
+    request = _Request(spec.method, _without_brackets(spec.http), spec.headers, spec.body.encode())
     answer = await _exchange(request, spec, network, ends)
     for _ in range(MAX_REDIRECTS if spec.follow_redirects else 0):
         if answer.status not in (301, 302, 303, 307, 308) or not answer.location:
             break
         request = _redirected(request, answer)
         answer = await _exchange(request, spec, network, ends)
-    if urlsplit(request.url).netloc != urlsplit(spec.http).netloc:
+    if urlsplit(request.url).netloc != urlsplit(_without_brackets(spec.http)).netloc:
         # Show only the status. Otherwise a service could redirect the check to a page that only this host may read, and so
         # make it public.
         answer = answer._replace(body=b"")
@@ -67,8 +73,14 @@ async def http(spec: CheckSpec, network: Network) -> Outcome:
     return Outcome("passing" if 200 <= answer.status < 300 else "critical", text)
 
 
+def _without_brackets(url: str) -> str:
+    """Remove brackets around a host that is no IPv6 address. Programs written in Go, such as Fabio,
+    register `http://[127.0.0.1]:9998/`, which `urlsplit` rejects."""
+    return _BRACKETED_HOST.sub(r"\1\2", url)
+
+
 def _redirected(request: _Request, answer: _HttpResponse) -> _Request:
-    url = urljoin(request.url, answer.location)
+    url = urljoin(request.url, _without_brackets(answer.location))
     headers = request.headers
     if urlsplit(url).netloc != urlsplit(request.url).netloc:
         # These headers were meant only for the first host.
@@ -95,16 +107,19 @@ async def _exchange(request: _Request, spec: CheckSpec, network: Network, ends: 
         status, reason = await read_status(stream.reader)
         headers: dict[bytes, bytes] = {}
         body = bytearray()
+        now = asyncio.get_running_loop().time()
+        deadline = (now + ends) / 2
         try:
-            async with asyncio.timeout(min(BODY_S, (ends - asyncio.get_running_loop().time()) / 2)):
+            async with asyncio.timeout_at(min(now + BODY_S, deadline)) as timeout:
                 await read_headers(stream.reader, headers)
                 if request.method != "HEAD":
-                    await _read_body(stream.reader, headers, body)
+                    async for part in _body_parts(stream.reader, headers):
+                        if len(body) < MAX_OUTPUT_BYTES <= len(body) + len(part) and not timeout.expired():
+                            timeout.reschedule(deadline)
+                        body += part[: MAX_OUTPUT_BYTES - len(body)]
         except (OSError, ValueError, EOFError):
             pass  # the status is known, and the output shows what has arrived
-    return _HttpResponse(
-        status, reason, headers.get(b"location", b"").decode("latin-1"), bytes(body[:MAX_OUTPUT_BYTES])
-    )
+    return _HttpResponse(status, reason, headers.get(b"location", b"").decode("latin-1"), bytes(body))
 
 
 def _to_bytes(request: _Request, url: SplitResult) -> bytes:
@@ -156,18 +171,22 @@ async def read_headers(reader: asyncio.StreamReader, into: dict[bytes, bytes]) -
     raise ValueError(f"more than {MAX_HEADERS} headers")
 
 
-async def _read_body(reader: asyncio.StreamReader, headers: Mapping[bytes, bytes], into: bytearray) -> None:
-    """Read as much of the body as is shown. Raises: ValueError if its length is not a number."""
-    if b"chunked" in headers.get(b"transfer-encoding", b"").lower():
-        while len(into) < MAX_OUTPUT_BYTES and (size := int((await reader.readline()).partition(b";")[0], 16)):
-            await _read_part(reader, size, into)
-            await reader.readline()
-    else:
-        await _read_part(reader, int(headers.get(b"content-length", MAX_OUTPUT_BYTES)), into)
+async def _body_parts(reader: asyncio.StreamReader, headers: Mapping[bytes, bytes]) -> AsyncIterator[bytes]:
+    """Yield the body, up to `MAX_BODY_BYTES`. Raises: ValueError if its length is not a number."""
+    if b"chunked" not in headers.get(b"transfer-encoding", b"").lower():
+        async for part in _parts(reader, min(int(headers.get(b"content-length", MAX_BODY_BYTES)), MAX_BODY_BYTES)):
+            yield part
+        return
+    budget, size = MAX_BODY_BYTES, 1
+    while budget > 0 and size > 0:
+        size = int((await reader.readline()).partition(b";")[0], 16)
+        async for part in _parts(reader, min(size, budget)):
+            yield part
+        budget -= max(size, _MIN_CHUNK_BYTES)
+        await reader.readline()
 
 
-async def _read_part(reader: asyncio.StreamReader, size: int, into: bytearray) -> None:
-    left = min(size, MAX_OUTPUT_BYTES - len(into))
-    while left > 0 and (part := await reader.read(left)):
-        into += part
-        left -= len(part)
+async def _parts(reader: asyncio.StreamReader, size: int) -> AsyncIterator[bytes]:
+    while size > 0 and (part := await reader.read(min(size, _READ_BYTES))):
+        size -= len(part)
+        yield part
