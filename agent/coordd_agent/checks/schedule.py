@@ -60,16 +60,25 @@ class Thresholds:
 
 
 async def run_check(
-    check_id: str, spec: CheckSpec, status: CheckStatus, probe: Probe, report: Report, *, soon: bool = True
+    check_id: str,
+    spec: CheckSpec,
+    status: CheckStatus,
+    probe: Probe,
+    report: Report,
+    *,
+    soon: bool = True,
+    current: Callable[[], CheckStatus] | None = None,
 ) -> None:
     """Run a check again and again, until cancelled. `status` is its first status. `soon` means that
-    its first run must not wait for the interval."""
+    its first run must not wait for the interval. `current` returns the status if others may set it."""
     loop = asyncio.get_running_loop()
     interval = spec.interval_ms / 1000
     thresholds = Thresholds(spec, status)
 
     async def run() -> None:
         outcome = await _try(spec, probe)
+        if current is not None:
+            thresholds.status = current()
         report(check_id, thresholds.judge(outcome.status), shorten(outcome.output))
 
     due = loop.time() + random.uniform(0, interval)  # noqa: S311  spreads load, guards nothing
@@ -126,11 +135,13 @@ class TtlTimer:
                 async with asyncio.timeout(left):
                     await self._renewed.wait()
             except TimeoutError:
-                self._report(self._check_id, "critical", self._expired())
+                if not self._renewed.is_set():  # a report can arrive in the same turn of the loop
+                    self._report(self._check_id, "critical", expired_output(self._last_output()))
                 await self._renewed.wait()
             self._renewed.clear()
             left = self._ttl
 
-    def _expired(self) -> str:
-        last = self._last_output()
-        return shorten("TTL expired" + (f" (last output before timeout follows): {last}" if last else ""))
+
+def expired_output(last: str) -> str:
+    """Return the output of an expired TTL check whose last report had the output `last`."""
+    return shorten("TTL expired" + (f" (last output before timeout follows): {last}" if last else ""))

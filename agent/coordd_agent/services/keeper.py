@@ -21,7 +21,7 @@ log = logging.getLogger(__name__)
 RESULTS_PAUSE_S = 1.0
 """Pause between two writes of check results. They change often and are written together."""
 FIRST_RESULTS_PAUSE_S = 0.1
-"""The same for a check's first result, without which DNS lacks the service after a crash."""
+"""The same for urgent ones, such as a check's first result, without which DNS lacks the service after a crash."""
 _SERVERS_FILE = "servers.json"
 _CONFIGURED_FILE = "configured-servers.json"
 """What `[[servers]]` contained when the known servers were learned."""
@@ -123,7 +123,7 @@ class Keeper:
             await asyncio.to_thread(write_durably, self.folder / "services.json", content)
 
     def save_results_soon(self, first: bool) -> None:
-        """Have the results written. `first` says that one of them is the first of its check."""
+        """Have the results written. `first` has them written without the usual pause."""
         self._results_wanted.set()
         if first:
             self._first_result.set()

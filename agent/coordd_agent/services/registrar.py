@@ -11,7 +11,6 @@ import logging
 import time
 from collections import deque
 from collections.abc import Callable, Collection
-from functools import partial
 from pathlib import Path
 from typing import NamedTuple, TypeAlias
 
@@ -20,6 +19,8 @@ from coordd.messages.validation import dns_fault
 from coordd_agent.services.keeper import Keeper
 from coordd_agent.services.registrations import (
     NO_REGISTRATIONS,
+    LocalCheck,
+    LocalService,
     Registrations,
     apply_files,
     from_bytes,
@@ -164,37 +165,49 @@ def _end(done: "asyncio.Future[None]", error: RequestError | None) -> None:
         done.set_exception(error)
 
 
+class _Timer(NamedTuple):
+    """Since when a check is critical, in monotonic seconds, and under which registration."""
+
+    since: float
+    service: LocalService
+    check: LocalCheck
+
+    def is_current(self, known: Registrations) -> bool:
+        """Return whether neither was registered again. A registration always creates new objects."""
+        check = self.check
+        return known.services.get(check.service_id) is self.service and known.checks.get(check.spec.id) is check
+
+    def is_due(self, now: float) -> bool:
+        return now - self.since >= max(LEAST_S, self.check.spec.deregister_critical_service_after_ms / 1000)
+
+
 class CriticalServices:
     """Deregisters services that have been critical for too long
-    (`deregister_critical_service_after_ms` of a check). After a restart of the agent each has the
-    full time again. While the agent is down, the cluster's leader takes over."""
+    (`deregister_critical_service_after_ms` of a check). Registering the service or the check again
+    restarts the timer, and so does a restart of the agent. While the agent is down, the cluster's
+    leader takes over."""
 
     def __init__(self, registry: Registry, registrar: Registrar) -> None:
         self._registry = registry
         self._registrar = registrar
-        self._since: dict[str, float] = {}
-        """Since when each check with such a limit is critical, in monotonic seconds."""
+        self._timers: dict[str, _Timer] = {}
+        """By check id."""
 
     def changed(self, checks: Collection[str], now: float) -> None:
         """Note that these checks have another result. If there are none, all checks are looked at:
-        some were added or removed."""
-        for check_id in checks or [*self._since, *self._registry.checks]:
-            state = self._registry.checks.get(check_id)
-            if state and state.spec.deregister_critical_service_after_ms and state.status == "critical":
-                self._since.setdefault(check_id, now)
-            else:
-                self._since.pop(check_id, None)
+        the registrations have changed."""
+        known = self._registry.registered
+        for check_id in checks or [*self._timers, *self._registry.checks]:
+            state, timer = self._registry.checks.get(check_id), self._timers.get(check_id)
+            has_limit = state and state.service_id in known.services and state.spec.deregister_critical_service_after_ms
+            if not (state and has_limit and state.status == "critical"):
+                self._timers.pop(check_id, None)
+            elif timer is None or not timer.is_current(known):
+                self._timers[check_id] = _Timer(now, known.services[state.service_id], known.checks[check_id])
 
     def due(self, now: float) -> dict[str, str]:
         """Return the services to deregister, each with the check that demands it."""
-        found: dict[str, str] = {}
-        for check_id, since in self._since.items():
-            state = self._registry.checks.get(check_id)
-            if state is not None and state.service_id:
-                limit = max(LEAST_S, state.spec.deregister_critical_service_after_ms / 1000)
-                if now - since >= limit:
-                    found[state.service_id] = check_id
-        return found
+        return {timer.check.service_id: check_id for check_id, timer in self._timers.items() if timer.is_due(now)}
 
     async def run(self) -> None:
         self.changed((), time.monotonic())
@@ -202,8 +215,20 @@ class CriticalServices:
             await asyncio.sleep(LOOK_S)
             for service_id, check_id in self.due(time.monotonic()).items():
                 try:
-                    await self._registrar.change(partial(remove_service, service_id=service_id))
+                    await self._deregister(service_id, check_id)
                 except CoorddError as error:
                     log.warning("service %s can't be deregistered: %s", service_id, error)
-                    continue
-                log.warning("service %s deregistered: its check %s was critical for too long", service_id, check_id)
+
+    async def _deregister(self, service_id: str, check_id: str) -> None:
+        """Deregister a service, unless it recovers or registers again while the change waits in the queue."""
+        is_removed = False
+
+        def change(known: Registrations) -> Registrations:
+            nonlocal is_removed
+            timer = self._timers.get(check_id)
+            is_removed = timer is not None and timer.is_current(known) and timer.is_due(time.monotonic())
+            return remove_service(known, service_id) if is_removed else known
+
+        await self._registrar.change(change)
+        if is_removed:
+            log.warning("service %s deregistered: its check %s was critical for too long", service_id, check_id)

@@ -2,7 +2,8 @@
 agent alone decides about it; the catalog is a copy. No clock, no disk.
 
 A check's result stays until the next one, even if the check is changed, is moved to another
-service, or the agent restarts.
+service, or the agent restarts. The status of a TTL check always has a deadline, even the initial
+one, and a restart does not extend it.
 """
 
 import asyncio
@@ -16,6 +17,7 @@ from coordd.messages.definition import NODE_MAINTENANCE, SERVICE_MAINTENANCE
 from coordd.messages.durations import format_duration
 from coordd.messages.local import CheckSpec
 from coordd.services.check_kinds import IN_CONTAINER, REFUSED_CHECK, kind_of
+from coordd_agent.checks.schedule import expired_output
 from coordd_agent.services.registrations import NO_REGISTRATIONS, LocalCheck, LocalService, Registrations, unknown_check
 
 
@@ -42,7 +44,10 @@ class _SavedResults(msgspec.Struct, frozen=True):
     version: int
     reports: dict[str, Result] = {}
     results: dict[str, Result] = {}
-    """The last results of all other checks. Version 0.1 does not know this field."""
+    """The last results of all other checks, and for TTL checks the result after the report has
+    expired. Version 0.1 does not know this field."""
+    pending: tuple[str, ...] | None = None
+    """Ids of the checks that have no result yet. None if an earlier release wrote the file."""
 
 
 VERSION = 1
@@ -52,18 +57,21 @@ class Registry:
     def __init__(
         self,
         on_change: Callable[[frozenset[str]], None] = lambda ids: None,
-        on_result: Callable[[bool], None] = lambda first: None,
+        on_result: Callable[[bool], None] = lambda urgent: None,
         inherited: Mapping[str, FieldValue] = {},
     ) -> None:
         """`on_change` is called with the ids of checks that have a new status or output, or with an
         empty set after a change of the registrations. `on_result` is called when `saved_results`
-        should be written again, with True for the first result of a check. `inherited` has the
-        later fields for services that set none of them."""
+        should be written again, with True if that is urgent. `inherited` has the later
+        fields for services that set none of them."""
         self.registered = NO_REGISTRATIONS
         self.checks: dict[str, CheckState] = {}
         """The checks that the agent runs. Maintenance is not among them; see `catalog_checks`."""
         self.reports: dict[str, Result] = {}
+        """The last report of each TTL check, or its initial status."""
         self._restored: dict[str, Result] = {}
+        self._unsaved: dict[str, CheckState] | None = None
+        """The checks of the first `adopt` whose saved results may be lost. None until that is known."""
         self._shown: dict[str, tuple[CheckState, CheckDefinition]] = {}
         """What the catalog should show for each state: each change of a check needs that of all."""
         self._adopted = asyncio.Event()
@@ -82,8 +90,14 @@ class Registry:
         for key, check in registered.checks.items():
             if before.get(key) is not check:
                 states[key] = self._state(key, check)
-        self.checks = states
-        self.reports = {key: one for key, one in self.reports.items() if self.is_ttl(key)}
+        previous, self.checks = self.checks, states
+        redefined = {key for key, one in previous.items() if not one.known and states.get(key) is not one}
+        self.reports = {key: one for key, one in self.reports.items() if self.is_ttl(key) and key not in redefined}
+        if self._unsaved is None:
+            self._unsaved = {key: one for key, one in states.items() if not one.known}
+        # The saved result of a removed check must not apply to a later check with the same id.
+        if any(states.get(key) is not one for key, one in previous.items()):
+            self._on_result(True)
         self._restored = {}
         self._adopted.set()
         self._adopted = asyncio.Event()
@@ -130,18 +144,35 @@ class Registry:
         if not known.spec.ttl_ms:
             raise InvalidError(f"check {check_id} is no TTL check: the agent finds out by itself")
         self.reports[check_id] = Result(status, output, wall_now + known.spec.ttl_ms / 1000)
-        self._on_result(not known.known)
+        self._on_result(not known.known or status != known.status)
         self.report(check_id, status, output)
+
+    def start_ttl(self, check_id: str, wall_now: float) -> float:
+        """Return the seconds until the status of a TTL check expires. Without a report, the TTL begins now."""
+        state = self.checks[check_id]
+        deadline = wall_now + state.spec.ttl_ms / 1000
+        report = self.reports.get(check_id)
+        if report is None or report.expires_at > deadline:
+            report = self.reports[check_id] = Result(state.status, state.output, deadline)
+            self._on_result(True)
+        return max(0.0, report.expires_at - wall_now)
+
+    def expire_ttl(self, check_id: str, output: str) -> None:
+        """Make a TTL check critical. Its report stays expired even if the wall clock is set back."""
+        if (report := self.reports.get(check_id)) is not None:
+            self.reports[check_id] = msgspec.structs.replace(report, expires_at=0.0)
+        self.report(check_id, "critical", output)
 
     # --- over restarts ------------------------------------------------------------------------------------------------
 
     def saved_results(self) -> bytes:
         results = {
-            key: Result(state.status, state.output)
+            key: _expired(self.reports[key]) if key in self.reports else Result(state.status, state.output)
             for key, state in self.checks.items()
-            if state.known and not state.spec.ttl_ms
+            if key in self.reports or state.known
         }
-        return msgspec.json.encode(_SavedResults(VERSION, self.reports, results))
+        pending = tuple(key for key, state in self.checks.items() if not state.known)
+        return msgspec.json.encode(_SavedResults(VERSION, self.reports, results, pending))
 
     def restore_results(self, content: bytes, wall_now: float) -> None:
         """Load saved results, for the checks of the next `adopt`. Raises: StorageError."""
@@ -151,16 +182,27 @@ class Registry:
             raise StorageError(f"the agent's saved results of checks can't be read: {error}") from error
         if saved.version > VERSION:
             raise StorageError("the agent's saved results of checks were written by a newer version of coordd-agent")
-        self.reports = {key: one for key, one in saved.reports.items() if one.expires_at > wall_now}
-        self._restored = {**saved.results, **self.reports}
+        self.reports, pending = dict(saved.reports), frozenset(saved.pending or ())
+        if saved.pending is not None:
+            self._unsaved = {}
+        known = {key: one for key, one in (saved.results | saved.reports).items() if key not in pending}
+        self._restored = known | {
+            key: _expired(one) for key, one in saved.reports.items() if one.expires_at <= wall_now
+        }
 
     def take_last_results(self, shown: Mapping[str, CheckDefinition]) -> None:
-        """Take the results that the catalog shows, for checks that have none here: the saved ones
-        may be lost. Those of TTL checks may have expired meanwhile."""
-        for key, state in self.checks.items():
+        """Take the catalog's results for checks whose saved results were lost. For a TTL check only
+        a critical one counts, because any other may have expired meanwhile."""
+        unsaved, self._unsaved = self._unsaved or {}, {}
+        for key, state in unsaved.items():
             last = shown.get(key)
-            if last is not None and not state.known and not state.spec.ttl_ms and last.service_id == state.service_id:
+            if last is None or self.checks.get(key) is not state or last.service_id != state.service_id:
+                continue
+            if not state.spec.ttl_ms:
                 self.checks[key] = msgspec.structs.replace(state, status=last.status, output=last.output)
+                self._on_change(frozenset({key}))
+            elif last.status == "critical" and state.status != "critical":
+                self.expire_ttl(key, last.output)
 
     # --- for the catalog ----------------------------------------------------------------------------------------------
 
@@ -197,6 +239,10 @@ class Registry:
             for key, limit in limits.items()
             if limit
         }
+
+
+def _expired(report: Result) -> Result:
+    return Result("critical", expired_output(report.output))
 
 
 def catalog_check(check_id: str, state: CheckState) -> CheckDefinition:

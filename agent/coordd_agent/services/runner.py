@@ -89,10 +89,9 @@ class CheckRunner:
     def _task(self, check_id: str, state: CheckState, wall_now: float, soon: bool) -> Coroutine[None, None, None]:
         spec, kind = state.spec, kind_of(state.spec)
         if spec.ttl_ms:
-            saved = self._registry.reports.get(check_id)
-            left_s = max(0.0, saved.expires_at - wall_now) if saved else None
+            left_s = self._registry.start_ttl(check_id, wall_now)
             last_output = partial(self._last_output, check_id)
-            timer = self._timers[check_id] = TtlTimer(check_id, spec, self._report, left_s, last_output)
+            timer = self._timers[check_id] = TtlTimer(check_id, spec, self._expire, left_s, last_output)
             return timer.run()
         if kind.name == "alias":
             return self._alias(check_id, spec)
@@ -111,7 +110,10 @@ class CheckRunner:
                 return not_run
             return await run(spec, self._network)
 
-        return run_check(check_id, spec, state.status, probe, self._report, soon=soon)
+        def current() -> CheckStatus:
+            return self._registry.checks[check_id].status
+
+        return run_check(check_id, spec, state.status, probe, self._report, soon=soon, current=current)
 
     def _alias(self, check_id: str, spec: CheckSpec) -> Coroutine[None, None, None]:
         def report(outcome: Outcome) -> None:
@@ -139,6 +141,9 @@ class CheckRunner:
     def _last_output(self, check_id: str) -> str:
         reported = self._registry.reports.get(check_id)
         return reported.output if reported else ""
+
+    def _expire(self, check_id: str, status: CheckStatus, output: str) -> None:
+        self._registry.expire_ttl(check_id, output)
 
     def _report(self, check_id: str, status: CheckStatus, output: str) -> None:
         self._registry.report(check_id, status, output)
