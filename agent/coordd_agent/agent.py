@@ -17,7 +17,7 @@ from coordd.client.aio import AsyncClient
 from coordd.errors import CoorddError, InUseError
 from coordd.messages.client import AgentBeat, ServerInfo, Servers, ServersRequest
 from coordd.messages.command import AgentRun
-from coordd.messages.query import Checks, ListChecks, ResolveToken, TokenRules
+from coordd.messages.query import Checks, ListChecks, QueryResult, ResolveToken, TokenRules
 from coordd.pause import Pause
 from coordd.processes.audit_file import open_audit
 from coordd.types import Index, server_name
@@ -29,6 +29,7 @@ from coordd_agent.access.tokens import OwnToken, Tokens
 from coordd_agent.catalog.heartbeats import Beats
 from coordd_agent.catalog.host import Host
 from coordd_agent.catalog.locality import here_of, inherited
+from coordd_agent.catalog.overlay import LocalOverlay
 from coordd_agent.catalog.sync import LocalNode
 from coordd_agent.catalog.syncer import Syncer
 from coordd_agent.cluster.cache import Cache
@@ -73,6 +74,8 @@ _LIST_SERVERS_S = 30.0
 _RESERVE_S = 10.0
 _SWEEP_S = 30.0
 LAG_S = 0.5
+_FIRST_HEARTBEAT_S = 2.0
+"""How long the first heartbeat may wait for the catalog to be up to date."""
 _FIRST_ROUND_S = 5.0
 """How long the socket, DNS and HTTP may wait at the start for the catalog to show this host's services as alive."""
 
@@ -117,6 +120,8 @@ class Agent:
             on_held=lambda: self._node_held(run),
             describe=self._describe_host,
         )
+        self._overlay = LocalOverlay(self._registry, self._syncer, self._client, self._own_state_changed)
+        self._syncer.on_stall_change = self._overlay.stall_changed
         self._authorizers = Authorizers(self._client)
         self._open_cache()
         self._beats = Beats(
@@ -126,9 +131,10 @@ class Agent:
             on_unknown=self._syncer.node_unknown,
             on_denied=self._rights.ask_again,
             on_conflict=self._syncer.node_lost,
+            on_resumed=self._syncer.changed,
         )
         self._here = here = here_of(node.name, settings, settings.dns.zone_key)
-        self._resolver = Resolver(self._cache, settings.dns, here=here)
+        self._resolver = Resolver(self._cache, settings.dns, here=here, overlay=self._with_own_state)
         self._settings_file = SettingsFile(settings, read or (lambda: settings), here.node, self._resolver)
         self._runner = CheckRunner(self._registry, settings.checks, self._spawn, self._client, node.name)
         if results := self._keeper.results:
@@ -158,7 +164,7 @@ class Agent:
             self._spawn,
             on_change=self._view_changed,
             trusted=self._dns_trusted,
-            own=lambda query: self._local_requests.seen_by(self._authorizers.known(self._dns_token), query),
+            own=lambda query: self._overlay.answer_alone(query, self._authorizers.known(self._dns_token)),
             subscribe=lambda query, token: self._subscriptions.subscribe(query, token=token, own=True),
         )
         self._cache.token = self._tokens.dns
@@ -182,7 +188,7 @@ class Agent:
             log=self._log,
         )
         self._local_requests = LocalRequests(
-            self._registry, self._registrar, self._runner, self._syncer, self._resolver, self._control
+            self._registry, self._registrar, self._runner, self._syncer, self._resolver, self._control, self._overlay
         )
         file, reads = self._audit_file, self._settings.audit.reads
         self._audit = (
@@ -328,12 +334,17 @@ class Agent:
             if not self._tokens.agent:
                 await enrolment.tried.wait()
         for forever in (
-            self._beats.run(),
+            self._send_heartbeats(),
             self._rights.run(),
             self._syncer.run(),
             self._host.look_for_twins(self._client),
         ):
             self._start(forever)
+
+    async def _send_heartbeats(self) -> None:
+        """Update the catalog first: a heartbeat revives a failed node with the results from before the restart."""
+        await self._syncer.push(_FIRST_HEARTBEAT_S)
+        await self._beats.run()
 
     async def _keep_enrolled(self, enrolment: Enrolment) -> None:
         """Get a token for this agent, and a new one if the cluster refuses it, as after a restore without it."""
@@ -486,6 +497,12 @@ class Agent:
             self._cache.server_list = shown
             self._resolver.forget_answers()
 
+    def _with_own_state(self, query: AnyQuery, cached: QueryResult) -> QueryResult:
+        return self._overlay.apply(query, cached, self._authorizers.known(self._dns_token))
+
+    def _own_state_changed(self) -> None:
+        self._resolver.forget_answers()
+
     def _dns_trusted(self) -> bool:
         """Return whether rows that are hidden from DNS are hidden on purpose."""
         return self._tokens.dns is not None or self._rights.trusted()
@@ -499,6 +516,7 @@ class Agent:
         self._syncer.changed()
         if self._tasks is None:
             return
+        self._overlay.registry_changed(checks)
         if not checks:
             self._runner.follow(time.time())
         self._runner.checks_changed()

@@ -101,6 +101,7 @@ class Beats:
         on_unknown: Callable[[], None],
         on_denied: Callable[[], None],
         on_conflict: Callable[[], None],
+        on_resumed: Callable[[], None] = lambda: None,
     ) -> None:
         """Prepare the heartbeats; `run` sends them. The callbacks are:
 
@@ -108,6 +109,7 @@ class Beats:
         - `on_unknown`: the catalog does not have this node.
         - `on_denied`: the token lacks the permission. Called once, until a heartbeat is accepted again.
         - `on_conflict`: the node belongs to another agent.
+        - `on_resumed`: a heartbeat is accepted after some were not.
         """
         self.taken_at: float | None = None
         """Monotonic time at which a server last accepted a heartbeat."""
@@ -119,6 +121,7 @@ class Beats:
         self._on_unknown = on_unknown
         self._on_denied = on_denied
         self._on_conflict = on_conflict
+        self._on_resumed = on_resumed
         self._denied = False
         self._refused = False
         """Whether the catalog did not have the node, or not as this agent's, at the last heartbeat."""
@@ -152,6 +155,7 @@ class Beats:
                 log.warning("heartbeat not taken: %s", problem)
             elif was and not problem:
                 log.info("heartbeats are taken again")
+                self._on_resumed()
             # A random part of the interval, so that the agents don't all send at the same time.
             pause = min(self.interval, _FIRST_INTERVAL_S) if problem else self.interval
             with contextlib.suppress(TimeoutError):

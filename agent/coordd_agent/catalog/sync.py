@@ -220,8 +220,8 @@ def apart(command: SyncCommand, catalog: Mapping[str, CheckDefinition] = {}) -> 
         return [_command(command, Batch()), *(_command(rest, part) for part in parts)]
     if len(parts) == 1:
         parts = by_owner(changes, catalog)
-    if len(parts) == 1 and not changes.services:
-        parts = single_items(changes)
+    if parts[-1] == changes and not changes.services:
+        parts[-1:] = single_items(changes)
     return [_command(rest, part) for part in parts] if len(parts) > 1 else [command]
 
 

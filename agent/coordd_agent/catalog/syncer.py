@@ -62,6 +62,8 @@ _RETRY_S, _MAX_RETRY_S = 0.5, 15.0
 _CALL_S = 10.0
 _UNCONNECTED_PATIENCE_S = 1.0
 _END_S = 2.0
+STALL_S = 0.5
+"""A round that takes longer counts as stalled: a server may hang, or the cluster has no leader."""
 _REFUSALS = (DeniedError, InvalidError)
 _REPLACED_S = 10.0
 """How long a node may belong to another agent before anybody is told. When an agent is replaced,
@@ -96,6 +98,9 @@ class Syncer:
         self.was_held_before = False
         """The same of an earlier run, which counts while no server can be reached."""
         self.denied = False
+        self.is_stalled = False
+        """Whether the last round has failed, or the present one is overdue."""
+        self.on_stall_change: Callable[[], None] = lambda: None
         self.synced_at: float | None = None
         self.node = node
         self._describe = describe
@@ -137,6 +142,16 @@ class Syncer:
         return self.was_held or (self.was_held_before and not self._cluster.connected)
 
     @property
+    def has_conflict(self) -> bool:
+        """Whether the node belongs to another agent."""
+        return self._conflict_since is not None
+
+    @property
+    def refused_services(self) -> set[str]:
+        """The ids of the services whose definition the catalog refuses."""
+        return {key for kind, key in self._refusals.errors if kind == "service"}
+
+    @property
     def unsynced(self) -> int:
         """How many commands are to be sent, without delayed outputs, or -1 if that is unknown."""
         if self._copy is None:
@@ -149,6 +164,19 @@ class Syncer:
         items: list[Item] = [self._node_item, ("service", service_id)]
         items += [("check", key) for key, one in checks.items() if one.service_id == service_id]
         return next((str(error) for item in items if (error := self._refusals.error_of(item)) is not None), "")
+
+    def refused_files(self) -> dict[str, str]:
+        """Return the files with a service or check that the catalog refuses, each with one reason."""
+        known, errors = self._registry.registered, self._refusals.errors
+        files: dict[Item, str] = {("service", key): one.file for key, one in known.services.items() if one.file}
+        files |= {("check", key): one.file for key, one in known.checks.items() if one.file}
+        # If the catalog can't even be read with the agent's token, no item has an error of its own.
+        of_all = errors.get(self._node_item) or (self.problem if self.denied and self.is_stalled else "")
+        reasons: dict[str, str] = {}
+        for (kind, key), file in files.items():
+            if error := errors.get((kind, key)) or of_all:
+                reasons.setdefault(file, f"the catalog refuses {kind} {key}: {error}")
+        return reasons
 
     def changed(self) -> None:
         """Start a round."""
@@ -229,7 +257,12 @@ class Syncer:
             wanted = self._wanted
             self._changed.clear()
             self._awaited.clear()
-            reached = await self._round()
+            overdue = asyncio.get_running_loop().call_later(STALL_S, self._set_stalled, True)
+            try:
+                reached = await self._round()
+            finally:
+                overdue.cancel()
+            self._set_stalled(not reached)
             async with self._rounds:
                 self._tried = wanted
                 self._rounds.notify_all()
@@ -240,6 +273,11 @@ class Syncer:
             else:
                 self._copy = None
                 await _wait(self._changed, backoff.spread())
+
+    def _set_stalled(self, is_stalled: bool) -> None:
+        if is_stalled != self.is_stalled:
+            self.is_stalled = is_stalled
+            self.on_stall_change()
 
     async def _round(self) -> bool:
         """Compare once, and send the difference. Returns False if no server could be reached."""
@@ -303,16 +341,20 @@ class Syncer:
         self._written(command, copy, done.index)
 
     async def _send_parts(self, command: SyncCommand, copy: CatalogCopy, error: CoorddError) -> None:
-        """Send the parts of a refused command, or remember the refusal if it has none."""
+        """Send the parts of a refused command, and remember the refusal of what can't be split."""
         parts = apart(command, copy.checks)
-        if len(parts) == 1:
-            item = item_of(command)
-            if isinstance(error, DeniedError) and self._refusals.lasts(item):
-                await self._withdraw(misled_by(command, copy), copy)
-            self._refusals.add(item, self._definition_of(item), error, time.monotonic())
-            return
         for part in parts:
-            if batch_of(part).overstates_health(copy.checks, self._round_checks):
+            batch = batch_of(part)
+            if not batch.services and any(
+                one.service_id and one.service_id not in copy.services for one in batch.checks
+            ):
+                continue  # the service was withdrawn when an earlier part was refused
+            if part == command and apart(part, copy.checks) == parts:
+                item = item_of(command)
+                if isinstance(error, DeniedError) and self._refusals.lasts(item):
+                    await self._withdraw(misled_by(command, copy), copy)
+                self._refusals.add(item, self._definition_of(item), error, time.monotonic())
+            elif batch.overstates_health(copy.checks, self._round_checks):
                 await self._send_parts(part, copy, error)
             else:
                 await self._send(part, copy)

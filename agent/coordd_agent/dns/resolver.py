@@ -2,8 +2,9 @@
 
 `Resolver.reply` builds the answer from the views in the agent's cache. If a view, the address of a
 host outside our domains, or the answer of another name server must be fetched first, it returns a
-`Waiting`. Then `await complete(waiting)` returns the reply, after `max_wait_ms` at the latest.
-Finished answers are stored in `packed` for the next time.
+`Waiting`. Then `await complete(waiting)` returns the reply. It waits for views for `max_wait_ms`
+in total, and for each recursor for `recursor_timeout_ms`. Finished answers are stored in `packed` for
+the next time.
 """
 
 import asyncio
@@ -24,7 +25,7 @@ from coordd_agent.dns.question import Question, Unreadable, read_question
 from coordd_agent.dns.records import NXDOMAIN, SERVFAIL
 from coordd_agent.dns.recursors import Recursors
 from coordd_agent.dns.trace import trace
-from coordd_agent.dns.views import HostLookup, Shapes, Views, list_of_names
+from coordd_agent.dns.views import HostLookup, Overlay, Shapes, Views, list_of_names
 from coordd_agent.settings import DnsSettings
 
 log = logging.getLogger(__name__)
@@ -67,11 +68,17 @@ class Waiting(NamedTuple):
 
 class Resolver:
     def __init__(
-        self, source: Cache, settings: DnsSettings, rng: random.Random | None = None, here: Location = UNKNOWN
+        self,
+        source: Cache,
+        settings: DnsSettings,
+        rng: random.Random | None = None,
+        here: Location = UNKNOWN,
+        overlay: Overlay | None = None,
     ) -> None:
         self.counters = Counters()
         self.packed = {each: PackedAnswers(settings.packed_entries, settings.packed_bytes) for each in Transport}
         self._source = source
+        self._overlay = overlay
         self.settings = settings
         self._here = here
         self._rng = rng or random.Random()  # noqa: S311  spreads load, guards nothing
@@ -147,20 +154,27 @@ class Resolver:
         other_host = _other_host(waiting.client, waiting.transport)
         made, views = DnsAnswer(SERVFAIL), self._views()
         missing, hosts = waiting.missing, waiting.hosts
+        # An answer names only the first instance with a host name, so each round must pick the same one.
+        seed = self._rng.random()
+        if hosts:
+            hosts = frozenset(self._answer(waiting.question, other_host, seed)[1].missing_hosts)
         if self._source.crowded():
             missing |= {listing for query in missing if (listing := list_of_names(query)) is not None}
-        deadline = asyncio.get_running_loop().time() + self.settings.max_wait_ms / 1000
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + self.settings.max_wait_ms / 1000
         for _ in range(_MAX_ROUNDS):
             in_time = True
             try:
                 async with asyncio.timeout_at(deadline):
                     await self._source.wait_for(missing)
-                    if hosts and self._recursors is not None:
-                        await self._recursors.learn(hosts)
             except TimeoutError:
                 in_time = False
-            made, views = self._answer(waiting.question, other_host)
-            if not in_time or not (views.missing - missing or views.missing_hosts - hosts):
+            if hosts and self._recursors is not None:
+                began = loop.time()
+                await self._recursors.learn(hosts)
+                deadline += loop.time() - began
+            made, views = self._answer(waiting.question, other_host, seed)
+            if not ((in_time and views.missing - missing) or views.missing_hosts - hosts):
                 break
             missing, hosts = frozenset(views.missing), frozenset(views.missing_hosts)
         if made.elsewhere and self._recursors is not None and self._recursors.serve(waiting.client):
@@ -190,13 +204,15 @@ class Resolver:
         return trace(question, made, views, self.settings, self._source.ages())
 
     def _views(self) -> Views:
-        return Views(self._source, self._shapes, self._recursors.known if self._recursors else None)
+        return Views(self._source, self._shapes, self._recursors.known if self._recursors else None, self._overlay)
 
-    def _answer(self, question: Question, client: str = "") -> tuple[DnsAnswer, Views]:
-        """Build the answer from the views that are returned with it. `client` is "" for this host."""
+    def _answer(self, question: Question, client: str = "", seed: float | None = None) -> tuple[DnsAnswer, Views]:
+        """Build the answer from the views that are returned with it. `client` is "" for this host.
+        The same `seed` gives the same order of instances."""
         views = self._views()
+        rng = self._rng if seed is None else random.Random(seed)  # noqa: S311  spreads load, guards nothing
         try:
-            asked = Resolution(question, views, self.settings, self._rng, time.time(), self._here, client)
+            asked = Resolution(question, views, self.settings, rng, time.time(), self._here, client)
             return asked.answer(), views
         except Exception:
             self._failed(question)

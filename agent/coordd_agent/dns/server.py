@@ -9,6 +9,7 @@ Over TCP, each message follows its length in two bytes.
 
 import asyncio
 import random
+import resource
 import socket
 from collections.abc import Callable, Coroutine
 from itertools import repeat
@@ -23,6 +24,8 @@ from coordd_agent.dns.resolver import Resolver, Waiting
 
 _UDP_BUFFER_BYTES = 1 << 20
 _TCP_BACKLOG = 64
+_DESCRIPTORS_PER_CONNECTION = 16
+"""TCP connections may use one in this many of the process's file descriptors."""
 
 
 def bind(address: str) -> tuple[socket.socket, socket.socket]:
@@ -72,6 +75,7 @@ class DnsServer:
         self._connections: set[asyncio.Task[None]] = set()
         self._server: asyncio.Server | None = None
         self._is_closed = False
+        self._max_connections = resource.getrlimit(resource.RLIMIT_NOFILE)[0] // _DESCRIPTORS_PER_CONNECTION
 
     @property
     def address(self) -> str:
@@ -140,7 +144,8 @@ class DnsServer:
     # --- TCP ----------------------------------------------------------------------------------------------------------
 
     def _connected(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        if self._is_closed or len(self._connections) >= self._resolver.settings.tcp_connections:
+        limit = min(self._resolver.settings.tcp_connections, self._max_connections)
+        if self._is_closed or len(self._connections) >= limit:
             self._resolver.counters.dropped += 1
             writer.close()
             return

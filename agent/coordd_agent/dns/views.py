@@ -86,6 +86,8 @@ class HostLookup(NamedTuple):
 
 KnownHost: TypeAlias = Callable[[HostLookup], tuple[ResourceRecord, ...] | None]
 """Returns the valid records of a host, or None if they must be asked for."""
+Overlay: TypeAlias = Callable[[AnyQuery, QueryResult], QueryResult]
+"""Corrects a cached result with the state of this host; see `catalog/overlay.py`."""
 
 
 class Shapes:
@@ -108,7 +110,9 @@ class Shapes:
 
 
 class Views:
-    def __init__(self, source: Cache, shapes: Shapes, known_host: KnownHost | None = None) -> None:
+    def __init__(
+        self, source: Cache, shapes: Shapes, known_host: KnownHost | None = None, overlay: Overlay | None = None
+    ) -> None:
         """`known_host` returns what recursors have said about a host. Without recursors it is None."""
         self.used: set[AnyQuery] = set()
         self.missing: set[AnyQuery] = set()
@@ -120,6 +124,7 @@ class Views:
         self._source = source
         self._shapes = shapes
         self._known_host = known_host
+        self._overlay = overlay
 
     def service(self, name: str, mesh: bool = False) -> tuple[Instance, ...] | None:
         """Return a service's instances, or with `mesh` those that represent it in a service mesh."""
@@ -227,6 +232,8 @@ class Views:
         result = self._source.peek(query)
         if result is None:
             result = self._known_absent(query)
+        if result is not None and self._overlay is not None:
+            result = self._overlay(query, result)
         if result is None and (result := self._source.of_this_host(query)) is not None:
             self.lasting = False
         if result is None:

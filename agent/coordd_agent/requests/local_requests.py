@@ -28,22 +28,15 @@ from coordd.messages.local import (
 )
 from coordd.messages.query import (
     Catalog,
-    CatalogEntry,
     CheckInfo,
     Checks,
-    Health,
-    HealthEntry,
-    NodeCatalog,
-    NodeInfo,
-    QueryResult,
     Registered,
     RegisteredService,
-    ServiceHealth,
-    ServiceInfo,
 )
 from coordd.services.check_kinds import ABOUT_HOST
 from coordd_agent.access.local_rights import Judge, demand, judged, visible
-from coordd_agent.catalog.syncer import Syncer
+from coordd_agent.catalog.overlay import LocalOverlay, local_checks, local_entry
+from coordd_agent.catalog.syncer import Pushed, Syncer
 from coordd_agent.checks.schedule import MAX_OUTPUT_BYTES, shorten
 from coordd_agent.dns.resolver import Resolver
 from coordd_agent.log_monitor import LEVELS
@@ -54,6 +47,9 @@ from coordd_agent.services.registry import Registry
 from coordd_agent.services.runner import CheckRunner
 
 _CATALOG_PATIENCE_S = 2.0
+_RELOAD_WAIT_S = 5.0
+_TTL_SHARE = 0.25
+"""How much of its TTL a report may wait for the catalog. The service can't send the next one meanwhile."""
 _PUSH_SHARE = 0.8
 """How much of the caller's time a push to the catalog may take. The rest is for sending the answer."""
 
@@ -66,6 +62,7 @@ class LocalRequests:
     syncer: Syncer
     resolver: Resolver
     control: Control
+    overlay: LocalOverlay | None = None
 
     @property
     def registered(self) -> Registrations:
@@ -81,11 +78,23 @@ class LocalRequests:
         """Change what is registered. On return the change is on disk and in effect. Raises:
         RequestError; nothing has changed then."""
         await self.registrar.change(change)
-        await self.await_catalog()
-
-    async def await_catalog(self) -> None:
-        """Wait, but not for long, until programs find in the catalog what they have just registered."""
         await self.syncer.push(_CATALOG_PATIENCE_S)
+
+    async def await_reports(self, check_ids: Iterable[str], timeout_s: float | None = None) -> Pushed:
+        """Wait until the catalog has the reports of these TTL checks, unless it is known to be slow."""
+        shares = (self.registry.checks[key].spec.ttl_ms / 1000 * _TTL_SHARE for key in check_ids)
+        wait_s = min([_CATALOG_PATIENCE_S if timeout_s is None else timeout_s, *shares])
+        return await self.syncer.push(0.0 if self.syncer.is_stalled else wait_s)
+
+    async def reload(self, timeout_s: float = _RELOAD_WAIT_S) -> Pushed:
+        """Read the files again, and wait for the catalog. Raises: InvalidError with a line for each
+        file that has an error or that the catalog refuses."""
+        deadline = time.monotonic() + timeout_s
+        await self.control.reload_or_tell()
+        pushed = await self.syncer.push(max(0.0, deadline - time.monotonic()))
+        if refused := self.syncer.refused_files():
+            raise InvalidError("\n".join(f"{file}: {reason}" for file, reason in sorted(refused.items())))
+        return pushed
 
     async def answer(self, body: LocalBody, authorizer: Authorizer, budget_s: float) -> ReplyBody:
         """Answer a request, as far as the caller's token allows it. Raises: RequestError."""
@@ -97,13 +106,13 @@ class LocalRequests:
         return visible(authorizer, await self._answer(body, judge, budget_s))
 
     async def _answer(self, body: LocalBody, judge: Judge, budget_s: float) -> ReplyBody:
-        change: Change | None = None
+        change: Change
         concerned = ""
         match body:
             case ListLocalServices(with_owners=True):
                 return ReadResult(1, self._registered())
             case ListLocalServices():
-                return ReadResult(1, Catalog((self._entry(),)))
+                return ReadResult(1, Catalog((local_entry(self.syncer.node, self.registry),)))
             case ListLocalChecks(service_id=service_id):
                 found = tuple(one for one in self.checks() if service_id in ("", one.check.service_id))
                 return ReadResult(1, Checks(found))
@@ -112,8 +121,8 @@ class LocalRequests:
             case ReadLog():
                 return await self._read_log(body)
             case Reload():
-                await self.control.reload_or_tell()
-                return Ok()
+                pushed = await self.reload(min(_RELOAD_WAIT_S, budget_s * _PUSH_SHARE))
+                return Ok(pushed.index, pushed.problem)
             case Leave():
                 await self.control.leave()
                 return Ok()
@@ -123,10 +132,11 @@ class LocalRequests:
                 change = partial(deregister, service_id=concerned)
             case UpdateTtlCheck(check_id=check_id, status=status, output=output):
                 self.report(check_id, status, output)
+                pushed = await self.await_reports([check_id], budget_s * _PUSH_SHARE)
+                return Ok(pushed.index, pushed.problem)
             case SetMaintenance(service_id=concerned, reason=reason):
                 change = partial(set_maintenance, service_id=concerned, reason=reason)
-        if change is not None:
-            await self.registrar.change(judged(judge, change))
+        await self.registrar.change(judged(judge, change))
         pushed = await self.syncer.push(budget_s * _PUSH_SHARE, concerned)
         return Ok(pushed.index, pushed.problem)
 
@@ -166,43 +176,9 @@ class LocalRequests:
             )
         )
 
-    def seen_by(self, authorizer: Authorizer | None, query: object) -> QueryResult | None:
-        """Answer a query of DNS for this node or one of its services from what is registered here,
-        or return None if the token may see nothing of it."""
-        node = self.syncer.node.name
-        if authorizer is None or not authorizer.allows("node", node, "read"):
-            return None
-        if isinstance(query, NodeCatalog) and query.node.lower() == node.lower():
-            return Catalog((self._entry(),))
-        if not isinstance(query, ServiceHealth) or query != ServiceHealth(query.service):
-            return None
-        entry = self._entry()
-        found = tuple(
-            HealthEntry(entry.node, one, tuple(c for c in entry.checks if c.check.service_id in ("", one.service.id)))
-            for one in entry.services
-            if one.service.name.lower() == query.service.lower()
-            and authorizer.allows("service", one.service.name, "read")
-        )
-        return Health(found) if found else None
-
-    def _entry(self) -> CatalogEntry:
-        node = self.syncer.node
-        described = NodeInfo(node.name, node.address, node.node_id, node.meta, node.tagged_addresses, 0, 0, node.later)
-        services = sorted(self.registry.services.items())
-        return CatalogEntry(
-            described,
-            tuple(ServiceInfo(node.name, one.definition, 0, 0, later=one.later) for _, one in services),
-            self.checks(),
-        )
-
     def checks(self) -> tuple[CheckInfo, ...]:
         """Return all checks with their results, including those that stand for maintenance."""
-        found = []
-        for _, check in sorted(self.registry.catalog_checks().items()):
-            service = self.registry.services.get(check.service_id)
-            name, tags = (service.definition.name, service.definition.tags) if service else ("", ())
-            found.append(CheckInfo(self.syncer.node.name, check, name, tags, 0, 0))
-        return tuple(found)
+        return local_checks(self.syncer.node.name, self.registry)
 
 
 def _shown(output: str) -> str:

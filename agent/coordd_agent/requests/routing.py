@@ -235,8 +235,11 @@ class Requests:
         except TimeoutError:
             raise NoLeaderError("no server can be reached, and the agent has no earlier answer") from None
         age_s = self._subscriptions.silence_s
+        value = view.value
+        if self._own is not None and self._own.overlay is not None:
+            value = self._own.overlay.apply(query, value, self._authorizers.known(token))
         result = ReadResult(
-            view.changed or view.index, view.value, int(age_s * 1000), known_leader=not age_s, filtered=view.filtered
+            view.changed or view.index, value, int(age_s * 1000), known_leader=not age_s, filtered=view.filtered
         )
         return Cached(result, hit, age_s)
 

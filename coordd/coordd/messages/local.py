@@ -4,8 +4,8 @@ A `LocalRequest` has the same fields as `client.Request`, and its additional bod
 their own. So a frame on the agent's socket can be either, and the agent relays what it does not
 answer itself. Replies are those of `client.ReplyBody`:
 
-- Register, Deregister, Update and SetMaintenance: `Ok`. `index` is that of the catalog. It is 0
-  while the catalog does not have the change yet, and `text` says why.
+- Register, Deregister, Update, SetMaintenance and Reload: `Ok`. `index` is that of the catalog. It
+  is 0 while the catalog does not have the change yet, and `text` says why.
 - ListLocalServices: a `ReadResult` with a `Catalog`, whose only entry is this node.
 - ListLocalChecks: a `ReadResult` with `Checks`.
 

@@ -230,7 +230,7 @@ async def _maintenance(request: Request) -> Answer:
 
 async def _reload(request: Request) -> Answer:
     try:
-        await request.agent.control.reload_or_tell()
+        await request.agent.local.reload()
     except CoorddError as error:
         raise HttpError(500, str(error)) from error
     return Answer()

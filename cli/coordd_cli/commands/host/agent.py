@@ -55,13 +55,15 @@ def maint(
 def reload(call: Call) -> None:
     """Let the agent read its configuration, token and service files again. What a wrong one said before stays."""
     try:
-        call.link.local(Reload(), Ok)
+        reply = call.link.local(Reload(), Ok)
     except InvalidError as error:
         *others, last = error.text.splitlines()
         for line in others:
             call.render.note(line)
         raise InvalidError(last) from error
     call.render.done("the agent has read its files again", reloaded=True)
+    if reply.text:
+        call.render.note(f"the catalog does not know yet: {reply.text}")
 
 
 @command

@@ -1,0 +1,210 @@
+"""Corrects cached results with the agent's own state while the catalog can't be updated.
+
+During an outage, DNS and `?cached` reads answer from the last results that the servers sent. For
+its own host the agent knows better: instances that were registered, deregistered, put into
+maintenance, or whose checks have changed since. Instances on other hosts stay as they are.
+"""
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable
+
+from msgspec.structs import replace
+
+from coordd.access.authorizer import Authorizer
+from coordd.messages.query import (
+    Catalog,
+    CatalogEntry,
+    CheckInfo,
+    Checks,
+    Health,
+    HealthEntry,
+    ListChecks,
+    NodeCatalog,
+    NodeInfo,
+    QueryResult,
+    ServiceHealth,
+    ServiceInfo,
+)
+from coordd.services.check_kinds import NODE_CHECK
+from coordd_agent.catalog.sync import LocalNode
+from coordd_agent.catalog.syncer import Syncer
+from coordd_agent.cluster.client import ClusterClient
+from coordd_agent.services.registry import Registry
+
+LINGER_S = 20.0
+"""How long the overlay stays after an outage. Subscriptions take up to 15 s to resume."""
+
+
+def local_checks(node: str, registry: Registry) -> tuple[CheckInfo, ...]:
+    """Return this host's checks by id, including those that stand for maintenance."""
+    checks = []
+    for _, check in sorted(registry.catalog_checks().items()):
+        service = registry.services.get(check.service_id)
+        name, tags = (service.definition.name, service.definition.tags) if service else ("", ())
+        checks.append(CheckInfo(node, check, name, tags, 0, 0))
+    return tuple(checks)
+
+
+def local_entry(node: LocalNode, registry: Registry) -> CatalogEntry:
+    """Return this host in the form of the catalog. All indexes are 0."""
+    info = NodeInfo(node.name, node.address, node.node_id, node.meta, node.tagged_addresses, 0, 0, node.later)
+    services = sorted(registry.services.items())
+    return CatalogEntry(
+        info,
+        tuple(ServiceInfo(node.name, service.definition, 0, 0, later=service.later) for _, service in services),
+        local_checks(node.name, registry),
+    )
+
+
+class _Snapshot:
+    """This host's state, indexed for queries. `refused` are the ids of services that the catalog rejects."""
+
+    def __init__(self, node: LocalNode, registry: Registry, refused: Collection[str]) -> None:
+        entry, later = local_entry(node, registry), registry.later_fields()
+        self.entry = entry
+        self.checks = {info.check.id: info for info in entry.checks}
+        self._refused = refused
+        self._services = {info.service.id: replace(info, later=later[info.service.id]) for info in entry.services}
+        self._by_name: defaultdict[str, list[ServiceInfo]] = defaultdict(list)
+        self._by_owner: defaultdict[str, list[CheckInfo]] = defaultdict(list)
+        for service in self._services.values():
+            self._by_name[service.service.name.lower()].append(service)
+        for check in entry.checks:
+            self._by_owner[check.check.service_id].append(check)
+
+    def health(self, query: ServiceHealth, cached: Health, authorizer: Authorizer | None) -> Health:
+        node = self.entry.node
+        own = {entry.service.service.id: entry for entry in cached.entries if entry.node.node == node.node}
+        if any(entry.node.node_id not in ("", node.node_id) for entry in own.values()):
+            return cached  # the node belongs to another agent
+        entries = [
+            self._instance(service, own.get(service.service.id))
+            for service in self._matching(query)
+            if service.service.id in own or self._may_add(service.service.id, service.service.name, authorizer)
+        ]
+        if not own and not entries:
+            return cached
+        entries += [entry for entry in cached.entries if entry.node.node != node.node]
+        entries.sort(key=lambda entry: (entry.node.node, entry.service.service.id))
+        return replace(cached, entries=tuple(entries))
+
+    def check_list(self, query: ListChecks, cached: Checks, authorizer: Authorizer | None) -> Checks:
+        node = self.entry.node.node
+        own = {info.check.id: info for info in cached.checks if info.node == node and info.check.id != NODE_CHECK}
+        checks = [
+            _updated(own.get(key), info)
+            for key, info in self.checks.items()
+            if _selects(query, info)
+            and (
+                (key in own and own[key].service_name == info.service_name)
+                or self._may_add(info.check.service_id, info.service_name, authorizer)
+            )
+        ]
+        checks += [info for info in cached.checks if info.node != node or info.check.id == NODE_CHECK]
+        return replace(cached, checks=tuple(sorted(checks, key=lambda info: (info.node, info.check.id))))
+
+    def _matching(self, query: ServiceHealth) -> Iterable[ServiceInfo]:
+        if query.address:
+            return (info for info in self._services.values() if info.service.address == query.address)
+        return self._by_name.get(query.service.lower(), ())
+
+    def _may_add(self, service_id: str, name: str, authorizer: Authorizer | None) -> bool:
+        is_visible = authorizer is not None and authorizer.sees(self.entry.node.node, name)
+        return is_visible and service_id not in self._refused
+
+    def _instance(self, service: ServiceInfo, cached: HealthEntry | None) -> HealthEntry:
+        checks = [*self._by_owner.get("", ()), *self._by_owner.get(service.service.id, ())]
+        if cached is None:
+            return HealthEntry(self.entry.node, service, tuple(checks))
+        definition, old = service.service, {info.check.id: info for info in cached.checks}
+        if definition.enable_tag_override:
+            definition = replace(definition, tags=cached.service.service.tags)
+        checks = [_updated(old.get(info.check.id), info) for info in checks]
+        if (alive := old.get(NODE_CHECK)) is not None:
+            checks.append(replace(alive, check=replace(alive.check, status="passing")))
+        checks.sort(key=lambda info: info.check.id)
+        return HealthEntry(cached.node, replace(cached.service, service=definition, later=service.later), tuple(checks))
+
+
+def _updated(cached: CheckInfo | None, local: CheckInfo) -> CheckInfo:
+    """Return the local check with what only the catalog knows, such as its indexes."""
+    if cached is None:
+        return local
+    return replace(cached, check=local.check, service_name=local.service_name, service_tags=local.service_tags)
+
+
+def _selects(query: ListChecks, info: CheckInfo) -> bool:
+    return (
+        query.node.lower() in ("", info.node.lower())
+        and query.service.lower() in ("", info.service_name.lower())
+        and query.status in ("", info.check.status)
+        and query.output in ("", info.check.output)
+        and (not query.ids or info.check.id in query.ids)
+    )
+
+
+class LocalOverlay:
+    def __init__(
+        self, registry: Registry, syncer: Syncer, cluster: ClusterClient, on_change: Callable[[], None]
+    ) -> None:
+        """`on_change` is called when `apply` may return other results than before."""
+        self._registry = registry
+        self._syncer = syncer
+        self._cluster = cluster
+        self._on_change = on_change
+        self._cached_snapshot: _Snapshot | None = None
+        self._linger: asyncio.TimerHandle | None = None
+
+    def apply(self, query: object, cached: QueryResult, authorizer: Authorizer | None) -> QueryResult:
+        """Return a cached result with this host's present state. Rows are added only if `authorizer`
+        may read them."""
+        if not self._is_active or self._syncer.has_conflict:
+            return cached
+        if isinstance(query, ServiceHealth) and isinstance(cached, Health) and not query.mesh:
+            return self._snapshot.health(query, cached, authorizer)
+        if isinstance(query, ListChecks) and isinstance(cached, Checks):
+            return self._snapshot.check_list(query, cached, authorizer)
+        return cached
+
+    def answer_alone(self, query: object, authorizer: Authorizer | None) -> QueryResult | None:
+        """Answer a query without a cached result, or return None if this host has nothing to show."""
+        node = self._syncer.node.name
+        if isinstance(query, NodeCatalog) and query.node.lower() == node.lower():
+            return Catalog((self._snapshot.entry,)) if authorizer is not None and authorizer.sees(node) else None
+        if not isinstance(query, ServiceHealth) or query != ServiceHealth(query.service):
+            return None
+        health = self._snapshot.health(query, Health(()), authorizer)
+        return health if health.entries else None
+
+    def registry_changed(self, checks: Collection[str]) -> None:
+        """Take note of new results of these checks, or of new registrations if there are none."""
+        snapshot, states = self._cached_snapshot, self._registry.checks
+        if snapshot and checks and all(snapshot.checks[key].check.status == states[key].status for key in checks):
+            return  # as in the catalog, outputs may lag
+        self._cached_snapshot = None
+        if self._is_active:
+            self._on_change()
+
+    def stall_changed(self) -> None:
+        """Follow `Syncer.is_stalled`."""
+        if self._linger is not None:
+            self._linger.cancel()
+        loop = asyncio.get_running_loop()
+        self._linger = None if self._syncer.is_stalled else loop.call_later(LINGER_S, self._end_linger)
+        self._cached_snapshot = None
+        self._on_change()
+
+    def _end_linger(self) -> None:
+        self._linger = None
+        self._on_change()
+
+    @property
+    def _is_active(self) -> bool:
+        return self._syncer.is_stalled or self._linger is not None or not self._cluster.connected
+
+    @property
+    def _snapshot(self) -> _Snapshot:
+        if self._cached_snapshot is None:
+            self._cached_snapshot = _Snapshot(self._syncer.node, self._registry, self._syncer.refused_services)
+        return self._cached_snapshot
