@@ -51,7 +51,7 @@ async def encode(chunk: Chunk, held: Held, quota: Places) -> AsyncGenerator[byte
         piece = chunk.message.SerializeToString()
         remaining += len(piece)
         if remaining > MAX_RESPONSE_BYTES:
-            record_refusal("response_size", f"response exceeds {MAX_RESPONSE_BYTES} bytes")
+            record_refusal("response_bytes", f"response exceeds {MAX_RESPONSE_BYTES} bytes")
             raise EtcdError(EXHAUSTED, "coordd: response exceeds 2 GiB; use a limit or RangeStream")
         if is_contiguous and quota.taken + len(piece) <= quota.most // _BUFFER_DIVISOR:
             held.take(len(piece))

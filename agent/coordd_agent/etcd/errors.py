@@ -15,6 +15,7 @@ from coordd.errors import (
     TimedOutError,
 )
 from coordd_agent.faults import answerable
+from coordd_agent.limits import record_refusal
 
 CANCELLED, UNKNOWN, INVALID, TIMED_OUT, NOT_FOUND, EXISTS, DENIED, EXHAUSTED, PRECONDITION = 1, 2, 3, 4, 5, 6, 7, 8, 9
 OUT_OF_RANGE, UNIMPLEMENTED, INTERNAL, UNAVAILABLE, UNAUTHENTICATED = 11, 12, 13, 14, 16
@@ -59,6 +60,7 @@ COMPACTED = _Known(OUT_OF_RANGE, "etcdserver: mvcc: required revision has been c
 FUTURE = _Known(OUT_OF_RANGE, "etcdserver: mvcc: required revision is a future revision")
 EMPTY_KEY = _Known(INVALID, "etcdserver: key is not provided")
 LEASE_NOT_FOUND = _Known(NOT_FOUND, "etcdserver: requested lease not found")
+TTL_TOO_LARGE = _Known(OUT_OF_RANGE, "etcdserver: too large lease TTL")
 _PERMISSION_DENIED = _Known(DENIED, "etcdserver: permission denied")
 NO_LEADER = _Known(UNAVAILABLE, "etcdserver: no leader")
 TOO_OFTEN = _Known(EXHAUSTED, "etcdserver: too many requests")
@@ -71,11 +73,31 @@ _BY_TEXT = (
     ("operations or comparisons", _Known(INVALID, "etcdserver: too many operations in txn request")),
     ("it has neither value nor lease", _Known(INVALID, "etcdserver: key not found")),
     ("lease '", LEASE_NOT_FOUND),
+    ("a session's TTL is", TTL_TOO_LARGE),
     ("a value has at most", _Known(INVALID, "etcdserver: request is too large")),
     ("the command has", _Known(INVALID, "etcdserver: request is too large")),
 )
 """Errors of the state (`coordd/state/keys/operations.py`), by words in their texts. They have no
 codes of their own, because only this API would use them."""
+_LIMITS = (
+    ("a key has 1 to", "key_size", ""),
+    ("a value has at most", "request_bytes", ""),
+    ("the command has", "request_bytes", ""),
+    ("too many operations in txn", "txn_operations", ""),
+    ("operations and comparisons in all", "txn_operations", ""),
+    ("transactions inside each other", "txn_depth", ""),
+    ("the ranges of a transaction have", "txn_ranges", ""),
+    ("MiB would be compared", "txn_compared_bytes", ""),
+    ("the transaction is done, but", "txn_response", ""),
+    ("delete them in smaller parts", "deleted_keys", ""),
+    ("change them in smaller parts", "replaced_bytes", ""),
+    ("the previous values have", "previous_values", "coordctl operator history on --keep-mib"),
+    ("keys already; release some", "lease_keys", ""),
+    ("too many sessions;", "leases", ""),
+    ("a session's TTL is", "lease_ttl", ""),
+    (TTL_TOO_LARGE.text, "lease_ttl", ""),
+)
+"""Refusals at a limit: words in the error's text, the limit's name, and the setting that raises it."""
 _KINDS: tuple[tuple[type[CoorddError], int], ...] = (
     (NotFoundError, NOT_FOUND),
     (InvalidError, INVALID),
@@ -104,6 +126,15 @@ def of_fault(error: CoorddError) -> EtcdError:
 def status_of(error: Exception) -> EtcdError:
     """Return etcd's error for any exception of a method."""
     return error if isinstance(error, EtcdError) else of_fault(answerable(error))
+
+
+def record_limit(error: Exception) -> None:
+    """Log and count the error if it is a refusal at a limit of size or count."""
+    if isinstance(error, InvalidError | BusyError | EtcdError):
+        for words, limit, setting in _LIMITS:
+            if words in error.text and error.text.count("'") < 2:  # no error at a limit quotes a key
+                record_refusal(limit, error.text, setting=setting)
+                return
 
 
 def http_status(error: EtcdError) -> int:

@@ -12,9 +12,11 @@ from typing import Literal, TypeAlias
 from msgspec.structs import replace
 
 from coordd.client.request_types import expect
+from coordd.errors import InvalidError
 from coordd.messages.key_bytes import ByteRange, byte_range
 from coordd.messages.keyspace import (
     MOST_OPERATIONS,
+    READ_FROM_HISTORY,
     Attribute,
     Choice,
     Chosen,
@@ -109,20 +111,38 @@ async def _put(caller: Caller, request: Message) -> Message:
     return await _changed(caller, _putting(request))
 
 
-async def _delete(caller: Caller, request: Message) -> Message:
-    return await _changed(caller, _deleting(request))
+async def _delete(caller: Caller, request: Message) -> Message | Chunk:
+    deletion = _deleting(request)
+    try:
+        return await _changed(caller, deletion)
+    except InvalidError as error:
+        if not error.text.endswith(READ_FROM_HISTORY):
+            raise
+    outcome = await caller.change(replace(deletion, previous=False))
+    count = expect(outcome.result, Deleted).count
+    if not count:  # another client has deleted the keys meanwhile
+        return await _answer(caller, outcome)
+    cursor, first, _ = await open_range(caller, ReadRange(deletion.key, deletion.end, revision=outcome.index - 1))
+    header = await caller.header(outcome.revision)
+
+    def convert(page: Range) -> Message:
+        previous = map(key_value, page.pairs)
+        if page.cut:
+            return wire.DeleteRangeResponse(prev_kvs=previous)
+        return wire.DeleteRangeResponse(header=header, deleted=count, prev_kvs=previous)
+
+    return cursor.chunk(first, convert)
 
 
 async def _txn(caller: Caller, request: Message) -> Message:
     _demand_few(request)
     choice = _choice(request)
     outcome = await (caller.look(choice) if _only_reads(choice) else caller.change(choice))
-    return await _answer(caller, await _whole_results(caller, request, choice, outcome), outcome.revision)
+    return await _answer(caller, replace(outcome, result=await _whole_results(caller, request, choice, outcome)))
 
 
 async def _changed(caller: Caller, operation: Operation) -> Message:
-    outcome = await caller.change(operation)
-    return await _answer(caller, outcome.result, outcome.revision)
+    return await _answer(caller, await caller.change(operation))
 
 
 async def _compact(caller: Caller, request: Message) -> Message:
@@ -307,14 +327,19 @@ def _only_reads(operation: Operation) -> bool:
 # --- responses ----------------------------------------------------------------------------------------------------------
 
 
-async def _answer(caller: Caller, result: OperationResult, revision: Index) -> Message:
-    response = _shown(result, revision)
-    response.header.CopyFrom(await caller.header(revision))
+async def _answer(caller: Caller, outcome: KvOutcome) -> Message:
+    response = _shown(outcome.result)
+    response.header.CopyFrom(await caller.header(outcome.revision))
+    if type(outcome.result) is Chosen:
+        before = outcome.revision
+        if outcome.revision == outcome.index:  # below level 11, any revision with the earlier state has to do
+            before = outcome.previous_revision or outcome.index - 1
+        _set_revisions(response, before, outcome.revision)
     return response
 
 
-def _shown(result: OperationResult, revision: Index) -> Message:
-    """Return a result as a response. Inside a transaction its header needs only a revision."""
+def _shown(result: OperationResult) -> Message:
+    """Return a result as a response without headers."""
     match result:
         case Range():
             return wire.RangeResponse(kvs=map(key_value, result.pairs), more=result.more, count=result.count)
@@ -323,17 +348,25 @@ def _shown(result: OperationResult, revision: Index) -> Message:
         case Deleted():
             return wire.DeleteRangeResponse(deleted=result.count, prev_kvs=map(key_value, result.previous))
         case Chosen():
-            responses = [_response(one, revision) for one in result.results]
+            responses = [{_PLACES[type(one)]: _shown(one)} for one in result.results]
             return wire.TxnResponse(succeeded=result.succeeded, responses=responses)
 
 
 _PLACES = {Range: "response_range", PutDone: "response_put", Deleted: "response_delete_range", Chosen: "response_txn"}
 
 
-def _response(result: OperationResult, revision: Index) -> Message:
-    shown = _shown(result, revision)
-    shown.header.revision = revision
-    return wire.ResponseOp(**{_PLACES[type(result)]: shown})
+def _set_revisions(txn: Message, revision: Index, after_write: Index) -> Index:
+    """Set the header of each response in a transaction: `revision` until the first write, and
+    `after_write` from then on. Return the last one that was set."""
+    for one in txn.responses:
+        kind = one.WhichOneof("response")
+        response = getattr(one, kind)
+        if kind == "response_txn":
+            revision = _set_revisions(response, revision, after_write)
+        elif kind == "response_put" or (kind == "response_delete_range" and response.deleted):
+            revision = after_write
+        response.header.revision = revision
+    return revision
 
 
 METHODS = (

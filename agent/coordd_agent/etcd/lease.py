@@ -7,25 +7,24 @@ from coordd.client.request_types import expect
 from coordd.errors import ConflictError, NotFoundError
 from coordd.messages.client import Renewed, RenewSession
 from coordd.messages.command import CreateSession, DestroySession
-from coordd.messages.keyspace import GetHistory, HistoryInfo, ReadRange
+from coordd.messages.keyspace import MAX_LEASE_TTL_S, GetHistory, HistoryInfo, ReadRange
 from coordd.messages.query import ListSessions, Sessions
 from coordd_agent.etcd.caller import Caller
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.connection.wire import Message
-from coordd_agent.etcd.errors import LEASE_NOT_FOUND, OUT_OF_RANGE, PRECONDITION, EtcdError
+from coordd_agent.etcd.errors import LEASE_NOT_FOUND, PRECONDITION, TTL_TOO_LARGE, EtcdError
 from coordd_agent.etcd.keys import bytes_of, lease_of, session_of
 from coordd_agent.etcd.method import Method
 from coordd_agent.etcd.ranges import collect, open_range
 
-SHORTEST_S, LONGEST_S = 2, 86_400
-"""Limits of a TTL. A shorter one is lengthened, as in etcd, and a longer one is refused: a session
-lives for at most a day without being renewed."""
+SHORTEST_S = 2
+"""A shorter TTL is lengthened, as in etcd."""
 
 
 async def grant(caller: Caller, ttl_s: int, lease: int = 0) -> int:
     """Create a lease, and return its number, which is random for 0. Raises: EtcdError."""
-    if ttl_s > LONGEST_S:
-        raise EtcdError(OUT_OF_RANGE, f"etcdserver: too large lease TTL: coordd takes at most {LONGEST_S} s")
+    if ttl_s > MAX_LEASE_TTL_S:
+        raise TTL_TOO_LARGE()
     lease = lease or secrets.randbits(62) + 1
     ttl_ms = max(ttl_s, SHORTEST_S) * 1000
     command = CreateSession(session_of(lease), "", "etcd", ttl_ms, lock_delay_ms=0, behavior="delete", node_checks=())
@@ -47,14 +46,15 @@ async def revoke(caller: Caller, lease: int) -> None:
 
 async def keep_alive(caller: Caller, lease: int) -> int:
     """Renew a lease. Returns its TTL in seconds, or 0 if the lease does not exist."""
-    return await _left(caller, RenewSession(session_of(lease)))
+    return await _left(caller, RenewSession(session_of(lease))) or 0
 
 
-async def _left(caller: Caller, request: RenewSession) -> int:
+async def _left(caller: Caller, request: RenewSession) -> int | None:
+    """Return the seconds that a lease has left, rounded down as in etcd, or None if it is gone."""
     try:
-        return -(-expect(await caller.ask(request), Renewed).ttl_ms // 1000)
+        return expect(await caller.ask(request), Renewed).ttl_ms // 1000
     except NotFoundError:
-        return 0
+        return None
 
 
 async def _grant(caller: Caller, request: Message) -> Message:
@@ -78,8 +78,8 @@ async def _keep_alive(caller: Caller, requests: AsyncIterator[Message]) -> Async
 async def _time_to_live(caller: Caller, request: Message) -> Message:
     session = session_of(request.ID)
     found = (await caller.read(ListSessions(id=session), Sessions)).sessions
-    left_s = await _left(caller, RenewSession(session, only_look=True)) if found else 0
-    if not left_s:
+    left_s = await _left(caller, RenewSession(session, only_look=True)) if found else None
+    if left_s is None:
         return wire.LeaseTimeToLiveResponse(header=await caller.header(), ID=request.ID, TTL=-1)
     keys = []
     if request.keys:

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from coordd_agent.etcd.caller import REQUEST_S, Caller
 from coordd_agent.etcd.chunks import Chunk
 from coordd_agent.etcd.connection.wire import Message
-from coordd_agent.etcd.errors import UNKNOWN, EtcdError
+from coordd_agent.etcd.errors import UNKNOWN, EtcdError, record_limit
 
 Unary = Callable[[Caller, Message], Awaitable[Message | Chunk]]
 Streaming = Callable[[Caller, AsyncIterator[Message]], AsyncIterator[Message]]
@@ -53,6 +53,7 @@ class Method(NamedTuple):
 
     async def failure(self, caller: Caller, error: Exception, request: Message | None = None) -> EtcdError:
         """Write a failed request to the audit log, and return the error for the caller."""
+        record_limit(error)
         await caller.note(request, error)
         found = caller.status(error)
         return EtcdError(UNKNOWN, found.text) if self.errors_are_unknown else found

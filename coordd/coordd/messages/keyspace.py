@@ -34,12 +34,16 @@ from coordd.types import Index
 
 MOST_OPERATIONS = 128
 """Limit for each list of a `Choice`, as in etcd."""
+READ_FROM_HISTORY = "read them from the history after the change"
+"""Ends the error for previous values that are too large for a reply, if the history can hold them."""
 
 _LAST_CHARACTER = chr(0x10FFFF)
 _SURROGATES = range(0xD800, 0xE000)
 
 LEASE = "6c656173-6500-0000-"
 """A session whose id begins with this is a lease of etcd's clients, with the number behind it."""
+MAX_LEASE_TTL_S = 9_000_000_000
+"""As in etcd. Below feature level 11 a lease has the limit of any session, one day."""
 _LEASE_SESSION = re.compile(f"{LEASE}([0-9a-f]{{4}})-([0-9a-f]{{12}})")
 
 _Count: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
@@ -269,7 +273,7 @@ class Range(Row, frozen=True, tag="r"):
     count: int = 0
     """Number of keys in the whole range, without regard to `limit`."""
     more: bool = False
-    """Whether `limit` has cut something off."""
+    """Whether `limit` has cut something off. With `skip`, only the last page is sure to have it."""
     cut: bool = False
     """The result, or that of the whole operation, would have been too large. Ask for the other keys
     at the revision of this result, with `skip`, or from behind the last key on."""
@@ -299,6 +303,9 @@ class KvOutcome(Wire, frozen=True, tag="rkr"):
     revision: Index
     """Revision of the last change of any key."""
     result: OperationResult
+    previous_revision: Index = 0
+    """For a `Choice` that has changed keys and does not begin with a put, the revision before it.
+    Otherwise 0, as always below feature level 11."""
 
 
 class KvEvent(Row, frozen=True):

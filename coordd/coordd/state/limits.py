@@ -21,9 +21,13 @@ _LONGEST_LOCK_DELAY_MS = 60_000
 class Limits(msgspec.Struct, frozen=True):
     value_bytes: int = MAX_VALUE_BYTES
     large_value_bytes: int = MAX_LARGE_VALUE_BYTES
+    large_value_bytes_below_11: int = 1520 * 1024
     key_bytes: int = 2_048
     key_bytes_below_3: int = 512
     rows_for_one_command: int = 10_000
+    keys_deleted_at_once: int = 100_000
+    """How many keys one etcd operation may delete, and a lease may have, from feature level 11 on.
+    The deletion is atomic, so it blocks a server for several seconds."""
     portion: int = 256
     """How many keys one command deletes or releases from feature level 4 on, if later commands can
     continue its work. That takes a server some 20 ms."""

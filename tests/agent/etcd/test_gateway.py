@@ -29,4 +29,4 @@ async def test_transactions_inside_each_other_are_answered_however_deep() -> Non
     etcd, nested = Etcd(), {"success": [{"request_put": {"key": "YQ=="}}]}
     for depth in range(1, 120):
         nested = {"success": [{"request_txn": nested}]}
-        assert (await ask(etcd, "kv/txn", json.dumps(nested).encode())).status == (200 if depth < 8 else 400)
+        assert (await ask(etcd, "kv/txn", json.dumps(nested).encode())).status == (200 if depth < 49 else 400)

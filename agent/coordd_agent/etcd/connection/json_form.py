@@ -22,7 +22,7 @@ Json: TypeAlias = Any
 MOST_ITEMS, MOST_MESSAGES = 4096, 32_768
 """Most items in all lists of one request, and most messages in a body of several requests. A
 transaction may have 1,024 operations."""
-DEEPEST = 32
+DEEPEST = 100
 """How deeply messages may be nested. The package `protobuf` allows no more than 100."""
 MADE_AT_ONCE = 256
 """Simple messages, such as keys, that are converted before other work gets its turn."""

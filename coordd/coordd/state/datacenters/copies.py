@@ -263,7 +263,7 @@ def _fault_of(rows: Rows, prefix: str, part: m.CopyPart) -> str:
         if not 0 <= change.flags < 1 << 64:
             return "flags came that are no unsigned 64-bit integer"
         try:
-            kv.check_pair(rows, change.key, change.value or b"", rows.limits.large_value_bytes)
+            kv.check_pair(rows, change.key, change.value or b"", kv.max_large_value(rows))
         except Refused as refused:
             return refused.text
     return ""

@@ -132,6 +132,15 @@ class Table(Generic[Row]):
             self._keep(row[:1], row, hashed)
         return 2 * len(rows) > len(wanted)
 
+    def need_each(self, keys: Sequence[SqlValue]) -> Iterator[Row]:
+        """Yield the row of each one-column key, reading several at once while their values are
+        small. The caller may change rows meanwhile."""
+        helps = True
+        for start in range(0, len(keys), READ_AT_ONCE):
+            batch = keys[start : start + READ_AT_ONCE]
+            helps = helps and self.read_ahead(batch)
+            yield from map(self.need, batch)
+
     def put(self, row: Row) -> None:
         key = row[: self._width]
         if self._replaced_by(key, row) is None:

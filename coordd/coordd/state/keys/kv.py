@@ -69,6 +69,10 @@ def check_pair(rows: Rows, key: str, value: bytes, most: int = 0) -> None:
         raise Refused("invalid", f"a value has at most {most} bytes")
 
 
+def max_large_value(rows: Rows) -> int:
+    return rows.limits.large_value_bytes if rows.feature_level >= 11 else rows.limits.large_value_bytes_below_11
+
+
 def longest_key(rows: Rows) -> int:
     return rows.limits.key_bytes if rows.feature_level >= 3 else rows.limits.key_bytes_below_3
 
@@ -133,8 +137,12 @@ def _acquire(rows: Rows, command: KvPut, holder: str, lock_index: int) -> tuple[
 
 
 def check_held(rows: Rows, session: str, more: int = 1) -> None:
+    is_lease = rows.feature_level >= 11 and session.startswith(LEASE)
+    limit = rows.limits.keys_deleted_at_once if is_lease else rows.limits.held_by_one_session
+    if rows.kv.count + more <= limit:
+        return
     held = rows.kv.scalar("count(*)", "WHERE session <> '' AND session = ?", (session,))
-    if held + more > rows.limits.held_by_one_session:
+    if held + more > limit:
         raise Refused("busy", f"session {session[:64]} holds {held} keys already; release some first")
 
 
@@ -184,8 +192,8 @@ def release_session(rows: Rows, session: str, behavior: str, until: int, *, earl
     """Release or delete the keys of a session that has ended. Returns how many there were. Nobody
     can lock them before `until`, unless that is 0. With `early` nobody gets the session's places in
     semaphores before that either."""
-    held = rows.kv.select("WHERE session <> '' AND session = ? ORDER BY key", (session,))
-    for row in held:
+    held = rows.kv.column("key", "WHERE session <> '' AND session = ? ORDER BY key", (session,))
+    for row in rows.kv.need_each(held):
         if is_locked(row.key, session):
             timeline.note(rows, "key", row.key, "session ended", text=f"session {session}")
         if until:

@@ -16,6 +16,7 @@ from coordd.access.authorizer import Authorizer
 from coordd.messages.command import KvPut
 from coordd.messages.keyspace import (
     MOST_OPERATIONS,
+    READ_FROM_HISTORY,
     Choice,
     Chosen,
     Compare,
@@ -42,10 +43,12 @@ from coordd.state.limits import Refused
 from coordd.state.locks import waits as lock_waits
 from coordd.state.rows import Rows
 from coordd.state.topics import Topic, topic_of_range
+from coordd.types import Index
 
-_MOST_IN_ALL, _DEEPEST = 1024, 8
-"""How many operations and comparisons all branches may have, and how deep transactions may be
-nested."""
+_MOST_IN_ALL = 1024
+"""How many operations and comparisons all branches may have."""
+_MAX_DEPTH, _MAX_DEPTH_BELOW_11 = 64, 8
+"""How deep transactions may be nested. The limit stays well within Python's recursion limit."""
 _MOST_PREVIOUS_BYTES = 4 << 20
 _MOST_LOOKED_AT = 100_000
 """Keys, and events of old revisions, in a transaction's ranges: up to 0.3 s of reading."""
@@ -76,24 +79,28 @@ _Ranges: TypeAlias = list[tuple[str, str | None]]
 
 
 def change(rows: Rows, command: KvChange) -> KvOutcome:
-    return KvOutcome(rows.index, *_run_whole(rows, command.operation))
+    return _run_whole(rows, command.operation, rows.index)
 
 
 def read(rows: Rows, query: KvRead, authorizer: Authorizer, accessor: str) -> KvOutcome:
     if not only_reads(query.operation):
         raise Refused("invalid", "an operation that changes something must be sent as a command")
-    return KvOutcome(0, *_run_whole(rows, query.operation))
+    return _run_whole(rows, query.operation, 0)
 
 
-def _run_whole(rows: Rows, operation: Operation) -> tuple[int, OperationResult]:
-    position(rows)
+def _run_whole(rows: Rows, operation: Operation, index: Index) -> KvOutcome:
+    before = position(rows).revision
     _check_form(rows, operation)
     if type(operation) is Choice or _compares_values(operation):
         _check_work(rows, operation)
     step = _resolved(rows, operation)
-    _demand_possible(rows, list(_leaves(step)))
+    leaves = list(_leaves(step))
+    _demand_possible(rows, leaves)
     result = _run(rows, step, Room())
-    return position(rows).revision, result
+    after = position(rows).revision
+    if type(step) is _Taken and after != before and type(leaves[0]) is not Put and rows.feature_level >= 11:
+        return KvOutcome(index, after, result, before)
+    return KvOutcome(index, after, result)
 
 
 # --- the form -----------------------------------------------------------------------------------------------------------
@@ -114,7 +121,7 @@ def only_deletes(operation: Operation) -> bool:
 def _check_form(rows: Rows, operation: Operation) -> None:
     """Raises: Refused if a transaction is too large or too deep, or could change a key twice."""
     if type(operation) is Choice:
-        _check_depth(operation, 1)
+        _check_depth(operation, 1, _MAX_DEPTH if rows.feature_level >= 11 else _MAX_DEPTH_BELOW_11)
         if len(parts(operation)) > _MOST_IN_ALL:
             raise Refused("invalid", f"a transaction has at most {_MOST_IN_ALL} operations and comparisons in all")
         _changed(rows, operation)
@@ -158,14 +165,14 @@ def _compares_values(one: Operation | Compare) -> bool:
     return (type(one) is Compare and one.attribute == "value") or (type(one) is ReadRange and one.by == "value")
 
 
-def _check_depth(choice: Choice, depth: int) -> None:
+def _check_depth(choice: Choice, depth: int, max_depth: int) -> None:
     if max(map(len, (choice.compare, choice.success, choice.failure))) > MOST_OPERATIONS:
         raise Refused("invalid", f"more than {MOST_OPERATIONS} operations or comparisons in one list of a transaction")
-    if depth > _DEEPEST:
-        raise Refused("invalid", f"more than {_DEEPEST} transactions inside each other")
+    if depth > max_depth:
+        raise Refused("invalid", f"more than {max_depth} transactions inside each other")
     for one in chain(choice.success, choice.failure):
         if type(one) is Choice:
-            _check_depth(one, depth + 1)
+            _check_depth(one, depth + 1, max_depth)
 
 
 def _changed(rows: Rows, operation: Operation) -> tuple[set[str], _Ranges]:
@@ -254,14 +261,18 @@ def _demand_possible(rows: Rows, operations: list[ReadRange | Put | DeleteRange]
         where, bounds, _ = keys_within(rows, one.key, one.end, rows.kv)
         deleted += rows.kv.scalar("count(*)", f"WHERE {where}", bounds)
         if one.previous:
-            shown += rows.kv.scalar(f"sum(length(value) + {PAIR_BYTES})", f"WHERE {where}", bounds)
+            key_size = "length(CAST(key AS BLOB))" if rows.feature_level >= 11 else "0"
+            shown += rows.kv.scalar(f"sum(length(value) + {key_size} + {PAIR_BYTES})", f"WHERE {where}", bounds)
         _check_replaced(rows, replaced := replaced + rows.kv.scalar("sum(length(value))", f"WHERE {where}", bounds))
     for lease, more in attached.items():
         kv.check_held(rows, lease, more)
-    if deleted > rows.limits.rows_for_one_command:
-        raise Refused("invalid", f"more than {rows.limits.rows_for_one_command} keys: delete them in smaller parts")
+    limit = rows.limits.keys_deleted_at_once if rows.feature_level >= 11 else rows.limits.rows_for_one_command
+    if deleted > limit:
+        raise Refused("invalid", f"more than {limit} keys: delete them in smaller parts")
     if shown > _MOST_PREVIOUS_BYTES:
-        raise Refused("invalid", f"the previous values have more than {_MOST_PREVIOUS_BYTES >> 20} MiB")
+        stays_readable = rows.feature_level >= 11 and shown <= position(rows).keep_bytes // 2
+        hint = f"; {READ_FROM_HISTORY}" if stays_readable else ""
+        raise Refused("invalid", f"the previous values have more than {_MOST_PREVIOUS_BYTES >> 20} MiB{hint}")
 
 
 def _check_replaced(rows: Rows, size: int) -> None:
@@ -273,7 +284,7 @@ def _check_replaced(rows: Rows, size: int) -> None:
 
 def _check_put(rows: Rows, put: Put) -> KvRow | None:
     """Return the row that a put will replace, or None. Raises: Refused if the put is impossible."""
-    kv.check_pair(rows, put.key, put.value or b"", rows.limits.large_value_bytes)
+    kv.check_pair(rows, put.key, put.value or b"", kv.max_large_value(rows))
     demand_own(rows, put.key)
     old = rows.kv.get(put.key)
     if old is None and (put.value is None or put.lease is None):
@@ -317,8 +328,10 @@ def _put(rows: Rows, put: Put) -> PutDone:
 
 def _delete(rows: Rows, delete: DeleteRange) -> Deleted:
     where, bounds, in_order = keys_within(rows, delete.key, delete.end, rows.kv)
-    keys = [str(key) for key in rows.kv.column("key", f"WHERE {where} ORDER BY {in_order}", bounds)]
-    previous = [rows.kv.need(key) for key in keys] if delete.previous else []
-    for key in keys:
-        kv.remove(rows, key)
+    keys = rows.kv.column("key", f"WHERE {where} ORDER BY {in_order}", bounds)
+    previous = []
+    for row in rows.kv.need_each(keys):
+        if delete.previous:
+            previous.append(row)
+        kv.remove(rows, row.key)
     return Deleted(len(keys), views.pairs(previous).pairs)

@@ -17,6 +17,7 @@ from collections.abc import Iterable, Set
 from typing import NamedTuple
 
 from coordd.messages.command import CreateSession, DestroySession, Done, ExpireSessions
+from coordd.messages.keyspace import LEASE, MAX_LEASE_TTL_S
 from coordd.state.keys import kv
 from coordd.state.limits import Refused, check_name, check_text, later, lock_delay_end
 from coordd.state.locks import holders as lock_holders
@@ -48,7 +49,9 @@ class SessionAlive(NamedTuple):
 def create(rows: Rows, command: CreateSession) -> Done:
     check_name("session id", command.id, strict=True)
     check_text("session name", command.name, 512)
-    if command.ttl_ms and not _SHORTEST_TTL_MS <= command.ttl_ms <= _LONGEST_TTL_MS:
+    is_lease = rows.feature_level >= 11 and command.id.startswith(LEASE) and not command.node
+    max_ttl_ms = MAX_LEASE_TTL_S * 1_000 if is_lease else _LONGEST_TTL_MS
+    if command.ttl_ms and not _SHORTEST_TTL_MS <= command.ttl_ms <= max_ttl_ms:
         raise Refused("invalid", f"a session's TTL is 0 or {_SHORTEST_TTL_MS} ms to 24 h, not {command.ttl_ms} ms")
     if abs(command.lock_delay_ms) > _LONGEST_DELAY_MS:
         raise Refused("invalid", "the lock delay is out of range")
