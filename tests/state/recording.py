@@ -11,6 +11,7 @@ import hashlib
 import random
 import sys
 from collections.abc import Iterable, Iterator
+from functools import reduce
 from pathlib import Path
 from typing import get_args
 
@@ -683,6 +684,13 @@ STORY += [  # from level 11 on, checks follow sessions, and a moved instance cha
     c.Register("esm", "10.1.11.1", services=(msgspec.structs.replace(WEB, port=81),)),
     c.Register("esm", "10.1.11.2"),
     c.DestroySession("job"),
+]
+STORY += [  # from level 11 on, a lease may outlive a day, and transactions nest deeper
+    c.CreateSession(k.lease_session("11"), "", "etcd", 9_000_000_000_000, 0, "delete", ()),
+    c.CreateSession(k.lease_session("12"), "", "etcd", 9_000_000_000_001, 0, "delete", ()),
+    k.KvChange(k.Choice(success=(k.ReadRange("eleven"), k.Put("eleven", b"", k.lease_session("11"))))),
+    k.KvChange(reduce(lambda inner, _: k.Choice(success=(inner,)), range(8), k.Choice(success=(k.Put("deep", b""),)))),
+    c.DestroySession(k.lease_session("11")),
 ]
 LAST: list[c.Command] = [
     BelongTo("first", "c0", THERE, "recorded", "token"),

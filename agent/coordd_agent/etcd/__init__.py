@@ -7,6 +7,7 @@
 | `kv.py`, `watch.py`, `lease.py`, `lock.py`, `members.py`, `auth.py`, `grpc_health.py` | the methods |
 | `passwords.py` | users' secrets from their passwords, and roles as names of policies |
 | `pages.py` | changes as they stand in responses, shared by the watches at one position |
+| `ranges.py`, `chunks.py` | read a large range page by page, and send it with bounded memory |
 | `keys.py` | keys, ranges and leases as the cluster has them |
 | `caller.py` | the cluster with the caller's token and time, and the headers of responses |
 | `errors.py` | etcd's codes and texts |

@@ -7,7 +7,9 @@ In the order of texts those 256 characters come last, but etcd sorts the bytes t
 elsewhere. So ranges of keys must be compared with the functions of this module.
 """
 
+import codecs
 import re
+from collections.abc import Sequence
 from functools import lru_cache
 from typing import NamedTuple
 
@@ -106,10 +108,26 @@ def first_text(bound: bytes) -> str | None:
 @lru_cache(_MOST_KNOWN)
 def common_prefix(key: str, end: str) -> str:
     """Return the prefix that all keys of the range have in common, as a text."""
-    differing = (place for place, (one, other) in enumerate(zip(key, end, strict=False)) if one != other)
-    common = key[: next(differing, len(end))]
+    common = key[: _common_length(key, end)]
     longer = key[: len(common) + 1]
     return ordered_part(longer if behind(bytes_of(longer)) == byte_range(key, end).end else common)
+
+
+@lru_cache(_MOST_KNOWN)
+def longest_prefix(key: str, end: str) -> str:
+    """Return the longest text with which all keys of the range begin. Unlike `common_prefix`, it
+    may have characters that stand for bytes."""
+    first, behind_all = byte_range(key, end)
+    common = first[: _common_length(first, behind_all)]
+    longer = first[: len(common) + 1]
+    prefix = longer if behind(longer) == behind_all else common
+    _, decoded = codecs.utf_8_decode(prefix, "surrogateescape", False)  # later bytes may complete a character
+    return text_of(prefix[:decoded])
+
+
+def _common_length(first: Sequence[object], end: Sequence[object]) -> int:
+    differing = (place for place, (one, other) in enumerate(zip(first, end, strict=False)) if one != other)
+    return next(differing, len(end))
 
 
 def ordered_part(text: str) -> str:

@@ -49,6 +49,7 @@ from coordd.messages.entry import (
     decode_command,
     decode_configuration,
 )
+from coordd.messages.keyspace import KvRead
 from coordd.messages.levels import FIRST
 from coordd.messages.prepared_query import PreparedQuery
 from coordd.messages.query import Health, Query, QueryResult, ServiceHealth
@@ -353,7 +354,10 @@ class Machine(LeaderQuestions):
         value = queries.answer(self._rows, query, authorizer, accessor)
         if queries.is_restricted(query, authorizer):  # the index of its topics would take a scan of hidden keys
             return QueryAnswer(max(1, self.applied), value, True)
-        return QueryAnswer(max(1, self.topic_index(self.topics(query))), value, False)
+        topics = self.topics(query)
+        if type(query) is KvRead and any(topic[0] != KV for topic in topics):  # a prefix's index takes a scan
+            return QueryAnswer(max(1, self.applied), value, False)
+        return QueryAnswer(max(1, self.topic_index(topics)), value, False)
 
     def _chosen(self, asked: ServiceHealth, chooses: PreparedQuery, authorizer: Authorizer) -> QueryAnswer:
         """Return the instances that a prepared query chooses, with the rights of the token that it

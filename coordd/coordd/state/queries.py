@@ -40,7 +40,7 @@ from coordd.state.rows import Rows, from_json, to_json
 from coordd.state.schema import CheckRow, LockRow, ServiceRow, SessionRow
 from coordd.state.services import health, prepared_queries
 from coordd.state.services.spelling import known_ids_in_step
-from coordd.state.topics import KV, KV_PREFIX, Topic, fold, topic_of_range
+from coordd.state.topics import KV, KV_PREFIX, Topic, fold, topic_to_watch
 
 _FEW = 8
 """For up to so many instances the checks are looked up one by one."""
@@ -453,7 +453,7 @@ _KINDS: dict[type, _Kind] = {
     KvRead: _Kind(operations.read, lambda query: operations.topics(query.operation), whole, permissions.key_operation),
     ListKvEvents: _Kind(
         revisions.events,
-        lambda query: (topic_of_range(query.key, query.end), ("settings",)),
+        lambda query: (topic_to_watch(query.key, query.end), ("settings",)),
         whole,
         permissions.range_read,
     ),

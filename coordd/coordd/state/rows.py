@@ -13,7 +13,6 @@ from typing import Any
 import msgspec
 
 from coordd.messages.homes import Homes
-from coordd.messages.key_bytes import bytes_of
 from coordd.messages.levels import FIRST
 from coordd.state.file.connections import FAILURES, LASTING, storage_error
 from coordd.state.file.indexes import INDEX_NAMES, INDEXES
@@ -26,8 +25,6 @@ from coordd.types import Configuration, Index, Term
 _encoder = msgspec.json.Encoder(order="deterministic")
 from_json = msgspec.json.decode
 NEVER = MAX_TIME
-IN_BYTES = "key_bytes"
-"""Name of the SQL function that converts a key to the bytes that etcd's clients see."""
 
 
 def to_json(value: object) -> str:
@@ -49,7 +46,6 @@ class Rows(Tables):
 
     def __init__(self, connection: sqlite3.Connection, limits: Limits) -> None:
         self.connection = connection
-        connection.create_function(IN_BYTES, 1, bytes_of, deterministic=True)
         self.limits = limits
         self._touched = touched = dict[Table[Any], None]()
         """Tables that differ from the file, or have differed since the last `store_digests`."""

@@ -33,7 +33,7 @@ which is allowed.
 from collections import Counter, OrderedDict
 from typing import TypeAlias
 
-from coordd.messages.key_bytes import common_prefix
+from coordd.messages.key_bytes import common_prefix, longest_prefix
 from coordd.messages.keyspace import prefix_end
 
 Topic: TypeAlias = tuple[str, ...]
@@ -64,6 +64,11 @@ def key_range(column: str, key: str, end: str | None) -> tuple[str, tuple[str, .
 def topic_of_range(key: str, end: str | None) -> Topic:
     """Return the topic of a single key, or that of the longest prefix of all keys of a range."""
     return (KV, key) if end is None else (KV_PREFIX, common_prefix(key, end))
+
+
+def topic_to_watch(key: str, end: str | None) -> Topic:
+    """Return the narrowest topic that covers a key or range, also if its bounds are binary."""
+    return (KV, key) if end is None else (KV_PREFIX, longest_prefix(key, end))
 
 
 class PrefixIndexes:

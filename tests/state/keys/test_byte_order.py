@@ -17,6 +17,8 @@ from coordd.messages.keyspace import (
     Chosen,
     Compare,
     DeleteRange,
+    GetHistory,
+    HistoryInfo,
     KvChange,
     KvOutcome,
     KvRead,
@@ -29,16 +31,17 @@ from coordd.messages.keyspace import (
 )
 from coordd.state.file.indexes import byte_order
 from coordd.state.keys import revisions
+from coordd.state.topics import KV_PREFIX
 from coordd_agent.etcd.keys import range_of
 from tests.agent.etcd.test_ranges import draw, draw_range, within
-from tests.state.world import World
+from tests.state.world import SECOND, World
 
 KEYS = 1_536
 LAYOUTS: dict[str, Callable[[int], bytes]] = {
     "text": lambda number: b"/jfs/%08d" % number,
     "juicefs": lambda number: b"/jfs\xfdA" + number.to_bytes(8, "big") + b"I",
     "seaweedfs": lambda number: b"dir\0%08d" % number,
-    "hashes": lambda number: (number << 21).to_bytes(4, "big"),
+    "integers": lambda number: (number << 16).to_bytes(4, "big"),
 }
 """Keys that sort like their numbers."""
 
@@ -106,8 +109,6 @@ def test_range_cost_does_not_depend_on_other_keys(layout: str) -> None:
     work["compare"] = partial(world.run, KvChange(Choice((Compare(key, "version", ">", 0, end=end),))))
     work["watch"] = partial(world.ask, ListKvEvents(*range_of(key_at(998), key_at(999)), revision=recent))
     work["delete"] = partial(world.run, KvChange(DeleteRange(key, end, previous=True)))
-    for name in ("current", "next page"):
-        work[name]()  # caches the index of the topic
     steps = {name: sqlite_steps(world, one) for name, one in work.items()}
     # Two operations skip `_FEW_EVENTS` events to choose an index, with 3 steps for each.
     assert {name: count for name, count in steps.items() if count > (8_000 if "old" in name else 1_500)} == {}
@@ -142,6 +143,30 @@ def test_past_ranges_of_binary_keys_match_model(seed: int, few_events: int, monk
         values = [state[one] for one in within(set(state), key, end)]
         chosen = world.get(KvOutcome, KvRead(Choice((Compare(first, "value", ">", value=b"2", end=last),)))).result
         assert chosen == Chosen(bool(values) and min(values) > b"2")
+
+
+def test_watch_of_binary_range_waits_for_its_own_prefix() -> None:
+    chance, world = random.Random(2), with_history()
+    assert world.machine.topics(ListKvEvents(*range_of(b"dir\0", b"dir\1"))) == ((KV_PREFIX, text_of(b"dir\0")),)
+    keys = {draw(chance) for _ in range(500)}
+    for _ in range(500):
+        key, end = draw_range(chance)
+        ((_, prefix),) = world.machine.topics(ListKvEvents(*range_of(key, end)))
+        assert all(
+            text_of(one).startswith(prefix) for one in within(keys | {key, key + b"\x80", key + b"\xa9"}, key, end)
+        )
+
+
+@pytest.mark.parametrize(("level", "lost"), [(10, 1), (11, 0)])
+def test_revision_stays_readable_when_only_its_own_events_expire(level: int, lost: int) -> None:
+    world = with_history(level=level)
+    put_all(world, [b"%03d" % number for number in range(255)])
+    revision = world.index
+    world.time += 3_600 * SECOND
+    put_all(world, [b"later"])
+    oldest = world.get(HistoryInfo, GetHistory()).compacted
+    assert oldest == revision + lost
+    assert read(world, ReadRange("", "", revision=oldest, count_only=True)).count == 255 + lost
 
 
 def test_state_file_without_byte_order_indexes_is_migrated(tmp_path: Path) -> None:

@@ -642,7 +642,7 @@ def test_the_keys_of_a_lease_are_found(kept: World) -> None:
 
 
 def test_an_operation_takes_larger_values_than_consul(kept: World) -> None:
-    most = Limits().large_value_bytes
+    most = Limits().large_value_bytes_below_11
     change(kept, Put("large", bytes(most)))
     assert isinstance(kept.run(KvChange(Put("large", bytes(most + 1)))), Failure)
     kept.failed(KvPut("large", bytes(most)), "invalid")

@@ -68,7 +68,9 @@ def _drop_old(rows: Rows, at: KeyHistoryRow) -> KeyHistoryRow:
         return True
 
     rows.key_events.remove_first(goes, _DROPPED_AT_ONCE)
-    return at._replace(begins=max(begins, at.begins), compacted=max(begins, at.compacted), bytes=at.bytes - size)
+    # The state at a revision needs only the later events. A paged read may still be at that revision.
+    compacted = begins - 1 if rows.feature_level >= 11 else begins
+    return at._replace(begins=max(begins, at.begins), compacted=max(compacted, at.compacted), bytes=at.bytes - size)
 
 
 def configure(rows: Rows, command: SetHistory) -> Done:

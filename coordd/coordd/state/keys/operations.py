@@ -42,7 +42,7 @@ from coordd.state.keys.schema import KvRow
 from coordd.state.limits import Refused
 from coordd.state.locks import waits as lock_waits
 from coordd.state.rows import Rows
-from coordd.state.topics import Topic, topic_of_range
+from coordd.state.topics import Topic, topic_to_watch
 from coordd.types import Index
 
 _MOST_IN_ALL = 1024
@@ -107,7 +107,7 @@ def _run_whole(rows: Rows, operation: Operation, index: Index) -> KvOutcome:
 
 
 def topics(operation: Operation) -> tuple[Topic, ...]:
-    return tuple(sorted({topic_of_range(one.key, one.end) for one in parts(operation) if type(one) is not Put}))
+    return tuple(sorted({topic_to_watch(one.key, one.end) for one in parts(operation) if type(one) is not Put}))
 
 
 def only_reads(operation: Operation) -> bool:
