@@ -1,16 +1,19 @@
 """/v1/txn: operations on keys, nodes, services and checks that take effect together or not at all."""
 
 import re
+from contextlib import suppress
 
 from coordd.client import request_types
+from coordd.errors import CoorddError, request_error
 from coordd.messages.client import Read, ReadResult, Written
-from coordd.messages.command import CommandResult, Done, Step, Transaction
-from coordd.messages.query import KvPair, QueryResult, ReadTransaction, StepError, Transacted
+from coordd.messages.command import Done, Failure, Step, Transaction
+from coordd.messages.query import KvPair, ReadTransaction, StepError, Transacted
+from coordd.types import Index
 from coordd_agent.cluster.client import understood
 from coordd_agent.http.connection.reply import REASON
 from coordd_agent.http.endpoint import Answer, Endpoint, Json, Parameter, Request
 from coordd_agent.http.errors import HttpError
-from coordd_agent.http.keys import kv
+from coordd_agent.http.keys import kv, txn_recovery
 from coordd_agent.http.keys.operations import Operation, TxnOp, operation
 from coordd_agent.http.locks.session import unknown_session
 from coordd_agent.http.parameters import read_options
@@ -21,6 +24,7 @@ from coordd_agent.services.consul_json import JsonError, decode
 MOST_OPERATIONS = 128
 MAX_BYTES = 512 * 1024
 _LONGEST_REASON = 1024
+_ATTEMPTS = 3
 _SESSION = re.compile(r"invalid session '(.*)'")
 
 
@@ -32,16 +36,38 @@ async def _txn(request: Request) -> Answer:
         return await _read(request, operations, steps, faults)
     if faults:
         return Answer(_failed(faults), 409)
-    done: CommandResult | QueryResult
     if any(step.change is not None for step in steps):
-        reply = await understood(request.cluster.send, Transaction(steps))
-        done = request_types.expect(reply, Written).result
+        done = await _write(request, steps)
     else:
-        done = (await request.cluster.read(ReadTransaction(steps))).value
-    if not isinstance(done, Transacted):
-        took = "took" if isinstance(done, Done) and done.ok else "had no"
-        raise HttpError(500, f"the transaction {took} effect, but what it showed was lost")
+        done = request_types.expect((await request.cluster.read(ReadTransaction(steps))).value, Transacted)
     return Answer(*_document(request, operations, done), headers=_reason(done))
+
+
+async def _write(request: Request, steps: tuple[Step, ...]) -> Transacted:
+    """Commit a transaction and return its results, even if the first response is lost."""
+    for _ in range(_ATTEMPTS):
+        done = request_types.expect(await understood(request.cluster.send, Transaction(steps)), Written).result
+        if isinstance(done, Transacted):
+            return done
+        if isinstance(done, Failure):
+            raise request_error(done.code, done.text)
+        if isinstance(done, Done) and done.ok:
+            return await _recover(request, steps, done.index)
+        # The transaction has failed and changed nothing, so it is safe to run it again for its errors.
+    raise HttpError(500, "the transaction had no effect, but what it showed was lost")
+
+
+async def _recover(request: Request, steps: tuple[Step, ...], committed: Index) -> Transacted:
+    if all(step.look is None for step in steps):
+        return Transacted(committed)
+    results = None
+    with suppress(CoorddError):  # the client must learn that the transaction took effect
+        read = request_types.expect(await request.cluster.request(Read(txn_recovery.query(steps))), ReadResult)
+        changed = committed + 1 if read.filtered else read.index  # the index of a filtered read proves nothing
+        results = txn_recovery.results(steps, committed, request_types.expect(read.value, Transacted), changed)
+    if results is None:
+        raise HttpError(500, "the transaction took effect, but what it showed was lost")
+    return results
 
 
 def _operations(request: Request) -> list[Operation]:
