@@ -1,6 +1,7 @@
 """An HTTP reply with Consul's headers, and how it is written."""
 
 import gzip as gzip_module
+import re
 import time
 from collections.abc import AsyncIterable, Coroutine, Mapping
 from email.utils import formatdate
@@ -25,6 +26,8 @@ ABOUT_NO_READ = {INDEX: "1", "X-Consul-KnownLeader": "false", "X-Consul-LastCont
 """Headers of a read that has failed."""
 LEVELS: dict[Consistency, str] = {"default": "leader", "consistent": "consistent", "stale": "stale"}
 """Consul's name of each consistency level."""
+_LINE_BREAKS = re.compile(r"[\r\n]+")
+_CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 
 
 class Reply(msgspec.Struct):
@@ -53,10 +56,15 @@ class Reply(msgspec.Struct):
 
     def _head(self, length: str, connection: str) -> bytes:
         lines = "".join([f"{name}: {value}\r\n" for name, value in self.headers.items()])
-        if lines.count("\n") != len(self.headers):  # a value from outside must not become a header
-            lines = "".join([f"{name}: {' '.join(value.split())}\r\n" for name, value in self.headers.items()])
+        if not "".join(self.headers.values()).isprintable():  # values may quote a request
+            lines = "".join([f"{name}: {_escaped(value)}\r\n" for name, value in self.headers.items()])
         end = f"Connection: {connection}\r\n\r\n" if connection else "\r\n"
         return f"{lines}{length}{end}".encode("latin-1", "replace")
+
+
+def _escaped(value: str) -> str:
+    """Return a header value with spaces for its line breaks, and other control characters escaped."""
+    return _CONTROL.sub(lambda match: f"\\x{ord(match[0]):02x}", _LINE_BREAKS.sub(" ", value))
 
 
 @lru_cache(maxsize=64)
