@@ -23,12 +23,14 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from coordd.access.builtin import ANONYMOUS
 from coordd.errors import BusyError, CoorddError, NoPathError
 from coordd.gateway.line import NO_PATH, Line
 from coordd.messages.client import Read, ReadResult, View
 from coordd.messages.entry import UNREADABLE
 from coordd.messages.prepared_query import PreparedQuery
 from coordd.messages.query import Health, Query
+from coordd.messages.value_count import FREE_BYTES, decoded_size
 from coordd.places import Caller, OverShareError, Places, Share
 from coordd.services.query_choice import chosen
 from coordd.types import Index
@@ -64,9 +66,11 @@ class _Result(NamedTuple):
 
 
 class _Kept:
-    def __init__(self, key: bytes, token: str) -> None:
+    def __init__(self, key: bytes, token: str, query: Query) -> None:
         self.key = key
-        self.token = token
+        self.token = "" if token == ANONYMOUS else token
+        self.overhead = _OVERHEAD_BYTES + max(0, decoded_size(query) - FREE_BYTES)
+        """Bytes that the subscription and its query take."""
         self.readers = 0
         self.room: tuple[Caller, int] = (), 0
         """For whom the size of the result is counted. Without room, it ends with its readers."""
@@ -167,7 +171,7 @@ class LastAnswers:
         key = _key(line, query, token)
         kept = self._kept.get(key)
         if kept is None:
-            kept = self._kept[key] = _Kept(key, token)
+            kept = self._kept[key] = _Kept(key, token, query)
             if (old := self._old.pop(key, None)) is not None:
                 kept.known_at = old.known_at
                 self._keep(kept, _Result(old.value, old.index, old.filtered), is_empty=False)
@@ -183,7 +187,7 @@ class LastAnswers:
         waiting requests is limited too."""
         self._places.leave(*kept.room)
         token, empty = (_OF_TOKEN, kept.token), (_OF_EMPTY, "")
-        caller, size = (empty, token) if is_empty else (token,), _OVERHEAD_BYTES + len(result.value)
+        caller, size = (empty, token) if is_empty else (token,), kept.overhead + len(result.value)
         size = min(size, int(_OF_TOKEN.part * MOST_BYTES))
         kept.room, kept.result = ((), 0), result
         while True:

@@ -22,6 +22,7 @@ import msgspec
 
 from coordd.client.aio import AsyncClient
 from coordd.errors import CoorddError, InternalError, InvalidError, NoPathError, RequestError
+from coordd.gateway import failover
 from coordd.gateway.addresses import AddressTeller
 from coordd.gateway.copier import Copier
 from coordd.gateway.last_answers import LastAnswers
@@ -31,7 +32,6 @@ from coordd.messages import gateway
 from coordd.messages.client import Body, Error, Read, ReplyBody
 from coordd.messages.codec import asked_elsewhere
 from coordd.messages.datacenter import Elsewhere
-from coordd.messages.query import ServiceHealth
 from coordd.transport.pipe import Pipe, await_end
 
 _TELL_SECONDS = 1.0
@@ -139,9 +139,12 @@ class Gateway:
         body: Body | None = asked_elsewhere(Elsewhere(asked.datacenter, asked.body))
         if body is None:
             raise InvalidError("this request can't be read, or asks one datacenter to ask another")
-        if asked.service and not _reads_health(body, asked.service):
-            raise InvalidError("with `service`, only the health of that service can be asked for")
-        token = line.joined.token if asked.service else asked.token
+        if not asked.service:
+            return await self._forward(line, body, asked.token, asked)
+        read, authorizer = failover.request(asked, body)
+        return failover.filtered(await self._forward(line, read, line.joined.token, asked), authorizer)
+
+    async def _forward(self, line: Line, body: Body, token: str, asked: gateway.Ask) -> ReplyBody:
         budget = asked.budget_ms / 1000
         if isinstance(body, Read) and (asked.choice is not None or body.consistency == "stale"):
             return await self._answers.read(line, body, token, budget, asked.choice)
@@ -159,12 +162,6 @@ class Gateway:
         self._pipe.flush()
         if not self._pipe.unsent:
             self._loop.remove_writer(self._pipe.poll_target)
-
-
-def _reads_health(body: Body, service: str) -> bool:
-    """Return whether the request reads the instances of this service and nothing else."""
-    query = body.query if isinstance(body, Read) else None
-    return isinstance(query, ServiceHealth) and query.service == service and not (query.address or query.prepared)
 
 
 def _goes_on(line: Line, new: gateway.Joined) -> bool:

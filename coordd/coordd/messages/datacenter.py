@@ -37,7 +37,8 @@ class Elsewhere(Wire, frozen=True, tag="dc"):
     service: str = ""
     """For failover, whose callers have no token of the other side: the body reads the health of
     this service. The token of the request is then one of *this* cluster, which must allow
-    `service:read`, and this cluster's servers ask with their own token there."""
+    `service:read`, and this cluster's servers ask with their own token there. They return only
+    the instances that the caller may read by this cluster's rules."""
     prepared: str = ""
     """With `service`: id or name of the prepared query of *this* cluster that fails over. If it has
     a token, that one is judged in place of the caller's, and only what the query chooses is

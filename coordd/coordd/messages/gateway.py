@@ -19,6 +19,7 @@ import msgspec
 from coordd.messages.client import Error, ReplyBody
 from coordd.messages.datacenter import ServerElsewhere
 from coordd.messages.prepared_query import PreparedQuery
+from coordd.messages.results import TokenRules
 from coordd.messages.shapes import Row, Wire
 
 
@@ -46,6 +47,8 @@ class Ask(Wire, frozen=True, tag="a"):
     """See `Elsewhere.service`."""
     choice: PreparedQuery | None = None
     """Return only the instances that this query chooses."""
+    rules: TokenRules | None = None
+    """With `service`: return only the instances that these rules allow. None allows all."""
 
 
 class Forget(Wire, frozen=True, tag="x"):

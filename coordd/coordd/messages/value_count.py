@@ -1,9 +1,15 @@
-"""Counts the values in a msgpack message without decoding it.
+"""Counts the values in a msgpack message without decoding it, and measures a decoded message.
 
 A request of allowed length can hold 1.5 million values. To decode and check these would block the
 event loop of a server for many seconds, and a leader would lose its leadership.
 """
 
+from sys import getsizeof
+
+import msgspec
+
+FREE_BYTES = 4 * 1024
+"""The memory of a request that a limit on the number of requests covers."""
 MOST_VALUES = 32 * 1024
 """Limit for one request, counting arrays, maps and everything in them. An agent registers 64
 services and checks at once, each with 10 to 50 values."""
@@ -33,6 +39,23 @@ def _size(first: int) -> int:
 
 
 _SIZES = tuple(map(_size, range(256)))
+
+
+def decoded_size(message: object) -> int:
+    """Return about how many bytes a decoded message takes: up to 60 times its encoded size."""
+    size, pending = 0, [message]
+    while pending:
+        value = pending.pop()
+        size += getsizeof(value)
+        if isinstance(value, tuple):
+            pending += value
+        elif isinstance(value, dict):
+            pending += (*value, *value.values())
+        elif type(value) is msgspec.Raw:
+            size += len(value)
+        elif hasattr(value, "__struct_fields__"):
+            pending += (field for name in value.__struct_fields__ if (field := getattr(value, name)))
+    return size
 
 
 def has_too_many_values(data: bytes, most: int = MOST_VALUES) -> bool:

@@ -24,10 +24,13 @@ from coordd.messages.datacenter import DatacenterInfo, Elsewhere, RenewDatacente
 from coordd.messages.entry import UNREADABLE
 from coordd.messages.groups import EndMove
 from coordd.messages.prepared_query import PreparedQuery
+from coordd.messages.query import TokenRules
+from coordd.messages.value_count import decoded_size
 from coordd.pause import time_to_work
-from coordd.places import OF_CONNECTION, OF_STRANGERS, OF_TOKEN, Accepted, Caller, Held, Places
+from coordd.places import OF_CONNECTION, OF_STRANGERS, OF_TOKEN, Accepted, Caller
 from coordd.server.node import Node
 from coordd.server.ports import Ports
+from coordd.server.requests.quotas import Quota
 from coordd.server.requests.waiting import Waiter, Waits, error_body
 from coordd.server.surroundings.child import Process, Restarts, start_child
 from coordd.state.schema import DatacenterRow
@@ -51,8 +54,8 @@ class _Traffic:
     def __init__(self, name: str) -> None:
         self.passed = self.refused = 0
         """Their number since the start of this server."""
-        self.requests = Places(MOST_REQUESTS, f"requests to {name}")
-        self.waits = Places(MOST_WAITING, f"reads of {name} that wait for a change")
+        self.requests = Quota(MOST_REQUESTS, f"requests to {name}")
+        self.waits = Quota(MOST_WAITING, f"reads of {name} that wait for a change")
         self.accepted = Accepted()
 
     def caller(self, token: str, connection: bytes, *, judged: bool) -> Caller:
@@ -70,8 +73,8 @@ class _Waiting(NamedTuple):
     traffic: _Traffic
     token: str
     """The token that an answer proves to be valid there, or ""."""
-    held: Held
-    """Its place. The cluster's own requests have none."""
+    release: Callable[[], None]
+    """Frees its place. The cluster's own requests have none."""
 
 
 class GatewayProcess:
@@ -110,10 +113,18 @@ class GatewayProcess:
 
     # --- requests -----------------------------------------------------------------------------------------------------
 
-    def ask(self, token: str, body: Elsewhere, waiter: Waiter, now: float, choice: PreparedQuery | None = None) -> None:
+    def ask(
+        self,
+        token: str,
+        body: Elsewhere,
+        waiter: Waiter,
+        now: float,
+        choice: PreparedQuery | None = None,
+        rules: TokenRules | None = None,
+    ) -> None:
         """Pass a request with this token on, also while the line is cut: the gateway may have a
-        last answer. With `choice`, only the instances that this query chooses are returned.
-        Raises: NoPathError, BusyError."""
+        last answer. With `choice`, only the instances that this query chooses are returned, and
+        with `rules` only those that they allow. Raises: NoPathError, BusyError."""
         if body.datacenter not in self._joined:
             raise NoPathError(NO_PATH)
         traffic = self._traffic[body.datacenter]
@@ -124,15 +135,17 @@ class GatewayProcess:
         self._numbers += 1
         asked = asked_elsewhere(body)
         places = traffic.waits if isinstance(asked, Read) and asked.waits else traffic.requests
-        held = Held(places, traffic.caller(token, waiter.connection, judged=self._node.machine.acl_enabled))
+        caller = traffic.caller(token, waiter.connection, judged=self._node.machine.acl_enabled)
+        size = max(waiter.size, decoded_size(asked))  # the gateway keeps it decoded
+        release: Callable[[], None] = partial(places.release, caller, size) if waiter.connection else lambda: None
         proved = token if isinstance(asked, Read | Write) else ""
-        one = _Waiting(self._numbers, waiter, traffic, proved, held)
-        ask = gateway.Ask(one.number, body.datacenter, token, max(1, budget), body.body, body.service, choice)
+        one = _Waiting(self._numbers, waiter, traffic, proved, release)
+        ask = gateway.Ask(one.number, body.datacenter, token, max(1, budget), body.body, body.service, choice, rules)
         try:
             if waiter.connection:
-                held.take(1)
+                places.acquire(caller, size)
             if not self._pipe.send(gateway.encode_gateway(ask)):
-                held.leave(1)
+                release()
                 raise BusyError("the gateway to other datacenters has too much to do: try again")
         except BusyError:
             traffic.refused += 1
@@ -163,7 +176,7 @@ class GatewayProcess:
 
     def _forget(self, one: _Waiting) -> None:
         del self._waiting[one.number]
-        one.held.leave(1)
+        one.release()
         if self._pipe is not None:
             self._pipe.send(gateway.encode_gateway(gateway.Forget(one.number)))
 
@@ -395,7 +408,7 @@ class GatewayProcess:
     def _answer(self, number: int, body: object) -> None:
         one = self._waiting.pop(number, None)
         if one is not None:
-            one.held.leave(1)
+            one.release()
             self.waiting.remove(one.waiter.connection, one.waiter.request)
             # The reply of the other side is sent on as it is, so only the gateway has decoded it.
             (one.waiter.then or partial(self._answers.answer, one.waiter))(body)  # type: ignore[arg-type]

@@ -83,6 +83,11 @@ class Clients:
         known = self._client(client)
         return known is not None and (number < known.lowest or number in known.replies)
 
+    def result_of(self, client: int, number: int) -> CommandResult | None:
+        """Return the stored result of a write, or None if it has none or has been acknowledged."""
+        known = self._client(client)
+        return known.replies.get(number) if known is not None else None
+
     def record(self, header: CommandHeader, result: CommandResult | Transacted | KvOutcome) -> None:
         """Store the result of a write that was just applied. For a transaction only its outcome is
         kept, because the values that it returned may be large."""

@@ -4,19 +4,23 @@ from collections.abc import Iterable
 
 import msgspec
 
+from coordd.access.authorizer import DENY_ALL
 from coordd.messages.acl import AclExpireTokens, AclRemoveMethod
 from coordd.messages.archive import FinishRestore
 from coordd.messages.client import Body
 from coordd.messages.command import Command, CreateSession, KvDeleteTree, Register, Step
 from coordd.messages.datacenter import ServerElsewhere
 from coordd.messages.lock import LostLock
-from coordd.messages.query import Query
+from coordd.messages.query import Query, ResolveToken, TokenRules
 from coordd.state import commands, groups, queries
 from coordd.state.access.acl import next_expiry
+from coordd.state.access.authorizers import has_expired
 from coordd.state.access.permissions import OF_REQUESTS, Permission
+from coordd.state.access.queries import resolve_token
 from coordd.state.backups import restoring
 from coordd.state.datacenters import datacenters
 from coordd.state.datacenters.written_elsewhere import has_copies
+from coordd.state.limits import MAX_TIME
 from coordd.state.locks import locks, sessions
 from coordd.state.locks import views as lock_views
 from coordd.state.locks.sessions import SessionAlive
@@ -123,6 +127,21 @@ class LeaderQuestions:
 
     def token_expiry(self, most: int = 1) -> list[tuple[int, str, Index]]:
         return next_expiry(self._rows, most)
+
+    def has_expired(self, accessor: str, date: int) -> bool:
+        return has_expired(self._rows, accessor, date)
+
+    def has_token_expiring(self, after: int, until: int) -> bool:
+        """Return whether a token's expiry is in this period, given in Unix nanoseconds."""
+        period = min(after, MAX_TIME), min(until, MAX_TIME)
+        return (
+            self._rows.token_details.scalar("count(*)", "WHERE expires > 0 AND expires > ? AND expires <= ?", period)
+            > 0
+        )
+
+    def rules_of(self, accessor: str) -> TokenRules:
+        """Return the rules of a token; "" stands for the anonymous token."""
+        return resolve_token(self._rows, ResolveToken(), DENY_ALL, accessor)
 
     @property
     def has_datacenters(self) -> bool:

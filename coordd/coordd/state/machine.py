@@ -346,11 +346,11 @@ class Machine(LeaderQuestions):
 
     # --- reading ----------------------------------------------------------------------------------------------------
 
-    def query(self, query: Query, authorizer: Authorizer, accessor: str = "") -> QueryAnswer:
-        """Answer a query, without the rows that the authorizer does not allow. Raises: InvalidError
-        if the answer is too large for a reply."""
+    def query(self, query: Query, authorizer: Authorizer, accessor: str = "", date: int = 0) -> QueryAnswer:
+        """Answer a query, without the rows that the authorizer does not allow. A prepared query lends
+        no token that has expired at `date`. Raises: InvalidError if the answer is too large."""
         if isinstance(query, ServiceHealth) and (chooses := prepared_queries.choosing(self._rows, query)) is not None:
-            return self._chosen(query, chooses, authorizer)
+            return self._chosen(query, chooses, authorizer, date)
         value = queries.answer(self._rows, query, authorizer, accessor)
         if queries.is_restricted(query, authorizer):  # the index of its topics would take a scan of hidden keys
             return QueryAnswer(max(1, self.applied), value, True)
@@ -359,11 +359,11 @@ class Machine(LeaderQuestions):
             return QueryAnswer(max(1, self.applied), value, False)
         return QueryAnswer(max(1, self.topic_index(topics)), value, False)
 
-    def _chosen(self, asked: ServiceHealth, chooses: PreparedQuery, authorizer: Authorizer) -> QueryAnswer:
+    def _chosen(self, asked: ServiceHealth, chooses: PreparedQuery, authorizer: Authorizer, date: int) -> QueryAnswer:
         """Return the instances that a prepared query chooses, with the rights of the token that it
         names. They come in one answer: the position of a next page would reveal other instances."""
         if chooses.token and chooses.mesh == asked.mesh and self.acl_enabled:
-            authorizer = self._authorizers.of_accessor(chooses.token)
+            authorizer = self._authorizers.of_accessor(chooses.token, date)
         asked = msgspec.structs.replace(asked, after=None, only_index=False)
         found = queries.answer(self._rows, asked, authorizer, "")
         value = Health(chosen(chooses, found)) if isinstance(found, Health) else found
@@ -371,14 +371,14 @@ class Machine(LeaderQuestions):
             max(1, self.topic_index(self.topics(asked))), value, queries.is_restricted(asked, authorizer)
         )
 
-    def failing_over(self, asked: ServiceHealth, datacenter: str) -> PreparedQuery | None:
+    def failing_over(self, asked: ServiceHealth, datacenter: str, date: int = 0) -> PreparedQuery | None:
         """Return the prepared query that may look for its service in this datacenter with the rights
         of its own token. None if there is no such query: then the caller's token counts."""
         query = prepared_queries.choosing(self._rows, asked)
         if query is None or not (query.token and self.acl_enabled and query.mesh == asked.mesh):
             return None
         goes_there = query.nearest_datacenters or datacenter in query.datacenters
-        may_read = self._authorizers.of_accessor(query.token).allows("service", query.service, "read")
+        may_read = self._authorizers.of_accessor(query.token, date).allows("service", query.service, "read")
         return query if goes_there and may_read else None
 
     def index_of(self, query: Query, authorizer: Authorizer) -> Index | None:

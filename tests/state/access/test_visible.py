@@ -124,7 +124,10 @@ def test_unhealthy_rows_between_readable_ranges_stay_hidden(
     catalog: World, max_ranges: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(visible, "_MAX_RANGES", max_ranges)
-    token = authorizer_with({kind: {"a": "read", "b": "read"} for kind in ("node", "service")})
+    catalog.done(c.Register("healthy", "10.0.0.2", services=(c.ServiceDefinition("well", "well"),)))
+    token = authorizer_with(
+        {kind: dict.fromkeys(("a", "b", "healthy", "well"), "read") for kind in ("node", "service")}
+    )
     troubles = catalog.get(q.ServiceNames, q.ListServices(troubles=True), token).troubles
     assert troubles is not None
     assert [one.name for one in troubles.nodes] == [one.name for one in troubles.services] == ["a", "b"]

@@ -27,6 +27,7 @@ from coordd.messages.command import (
 )
 from coordd.messages.event import FireEvent
 from coordd.messages.levels import level_of
+from coordd.messages.validation import NAME_LENGTH
 from coordd.raft.output import Fact
 from coordd.server.leader.expiry import BeatTimers, ClientTimers, CriticalServiceTimers, RestoreLeftovers, SessionTimers
 from coordd.server.leader.shares import EventShares, Shares
@@ -284,8 +285,10 @@ class LeaderDuties:
         return self._time.at(now, wall) if self._time is not None else 0
 
     def date(self, now: float, wall: float) -> int:
-        """Return the date for a new token, in nanoseconds since 1970: see `Calendar.today`."""
-        return self._calendar.today(self.state_time(now, wall), self._clocks_show(wall))
+        """Return the date for a new token, in nanoseconds since 1970: see `Calendar.today`. It is
+        never behind the clocks, by which the token will be refused."""
+        clocks = self._clocks_show(wall)
+        return max(self._calendar.today(self.state_time(now, wall), clocks), int(clocks * 1e9))
 
     def client_heard(self, client: int, now: float) -> None:
         self._clients.heard(client, now)
@@ -303,10 +306,10 @@ class LeaderDuties:
         machine, sessions = self._node.machine, []
         for change in changes:
             if isinstance(change, RegisterClient):
-                self._client_shares.take([change.id] if change.id else [], accessor, machine.clients.room[0])
+                self._client_shares.take([change.id], accessor, machine.clients.room[0])
             elif isinstance(change, FireEvent):
                 self._event_shares.take(accessor, self._ticked_at)
-            elif isinstance(change, CreateSession):
+            elif isinstance(change, CreateSession) and len(change.id) <= NAME_LENGTH:  # the state refuses others
                 sessions.append(change.id)
             if isinstance(change, CreateSession | Register) and machine.outgrows_removal(change):
                 raise InvalidError(

@@ -32,12 +32,10 @@ class Shares(Generic[T]):
         """Take places for new IDs of a token without operator:write. `taken` is the number that the
         state has. Raises: BusyError."""
         new = [one for one in ids if one not in self._owners]
-        if ids and not new:
+        if not new:
             return  # the request is a repetition
         self._places.taken = max(taken, len(self._owners))
-        self._places.take(((_OF_TOKEN, accessor),), max(1, len(new)))
-        if not new:  # a client without an ID gets one from the state, and is not counted for its token
-            self._places.leave(((_OF_TOKEN, accessor),))
+        self._places.take(((_OF_TOKEN, accessor),), len(new))
         self._owners |= dict.fromkeys(new, accessor)
 
     def left(self, one: T) -> None:

@@ -1,13 +1,13 @@
 """Receive the requests of clients and pass each to the part that answers it.
 
-1. `Api.handle` decodes a request and computes its deadline from the time budget that it carries.
+1. `Api.handle` decodes a request, checks its lengths, and computes its deadline from its time budget.
 2. `_handle` checks the permissions of its token in the applied state, and calls the handler for its
    kind from the table `_handlers`.
 3. If the token is denied, `_answer` has `_handle` called once more as soon as the state is surely new
    enough to know it.
 """
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable
 from functools import partial
 from typing import Any, get_args
 
@@ -33,7 +33,7 @@ from coordd.messages.command import (
 )
 from coordd.messages.datacenter import Datacenters, DatacentersRequest, Elsewhere
 from coordd.messages.prepared_query import PreparedQuery
-from coordd.messages.query import ListSessions, ReadTransaction, ServiceHealth, Sessions
+from coordd.messages.query import ListSessions, ServiceHealth, Sessions, TokenRules
 from coordd.messages.summary import MEMBER_CHANGES
 from coordd.messages.value_count import MOST_VALUES, has_too_many_values
 from coordd.pause import time_to_work
@@ -42,8 +42,9 @@ from coordd.server.leader.duties import LeaderDuties
 from coordd.server.leader.heartbeats import BeatRelay, Position
 from coordd.server.node import Node
 from coordd.server.ports import Ports
-from coordd.server.requests.audit import Audit, open_log
+from coordd.server.requests.audit import open_log
 from coordd.server.requests.operator import Operator
+from coordd.server.requests.quotas import check_lengths, memory_of
 from coordd.server.requests.reads import DOUBT_SECONDS, Reads
 from coordd.server.requests.saving import Saving
 from coordd.server.requests.told_rights import ToldRights
@@ -51,12 +52,8 @@ from coordd.server.requests.waiting import Waiter, error_body
 from coordd.server.requests.watches import Watches
 from coordd.server.requests.writes import Writes
 from coordd.state.access.permissions import OF_REQUESTS, OPERATOR_READ, nothing
-from coordd.state.keys import transactions
-from coordd.state.limits import Limits
 
 _LONGEST_BUDGET_MS = 3_600_000
-_LONGEST_TEXT = Limits().key_bytes
-"""Greatest length of a name, key or token, in bytes."""
 _MOST_RENEWED = 1000
 """How many sessions may be renewed together with the first one. Each is looked up in the state."""
 _TOO_MANY_VALUES = InvalidError(
@@ -134,12 +131,18 @@ class Api:
             request = decode_request(frame)
         except TransportError:
             return
-        waiter = Waiter(connection, request.id, now + min(request.budget_ms, _LONGEST_BUDGET_MS) / 1000)
+        size, deadline = len(frame), now + min(request.budget_ms, _LONGEST_BUDGET_MS) / 1000
+        waiter = Waiter(connection, request.id, deadline, None, None, None, request.token, memory_of(request, size))
         source = self._source() if self._audit else ""
+        try:
+            _check_lengths(request, size)
+        except InvalidError as error:
+            self._answers.answer(self._with_audit(waiter, request, source), error_body(error))
+            return
         if self._authority.told is not None and type(request.body) in _JUDGED:
-            self._await_rights(self._authority.told, request, waiter, len(frame), source)
+            self._await_rights(self._authority.told, request, waiter, size, source)
         else:
-            self._begin(request, waiter, len(frame), source, now)
+            self._begin(request, waiter, size, source, now)
 
     def _await_rights(self, told: ToldRights, request: wire.Request, waiter: Waiter, size: int, source: str) -> None:
         """Handle a request of a group as soon as it is known what the token may do."""
@@ -148,16 +151,15 @@ class Api:
             self._begin(request, waiter, size, source, told.clock())
 
         try:
-            if told.knows(request.token, waiter.connection, known, size):
+            if told.knows(request.token, waiter.connection, known, waiter.size):
                 known()
         except BusyError as error:
             self._answers.answer(waiter, error_body(error))
 
     def _begin(self, request: wire.Request, waiter: Waiter, size: int, source: str, now: float) -> None:
         if self._audit:
-            waiter = waiter._replace(audit=self._audited(request, self._audit, source))
+            waiter = self._with_audit(waiter, request, source)
         try:
-            _demand_short(request, size)
             body = self._answer(request, waiter, now, may_wait=size <= _LARGEST_FOR_A_LEADER)
         except Exception as error:
             body = error_body(self._node.answerable(error))
@@ -166,7 +168,7 @@ class Api:
 
     def tell_rights(self, request: wire.Request, then: Callable[[wire.ReplyBody], None], now: float) -> None:
         """Answer a group's server on this host, which asks what a token may do, by calling `then`."""
-        waiter = Waiter(b"", request.id, now + request.budget_ms / 1000, then=then)
+        waiter = Waiter(b"", request.id, now + request.budget_ms / 1000, then=then, token=request.token)
         try:
             body = self._answer(request, waiter, now)
         except Exception as error:
@@ -174,13 +176,15 @@ class Api:
         if body is not None:
             then(body)
 
-    def _audited(self, request: wire.Request, audit: Audit, source: str) -> Callable[[wire.ReplyBody], None] | None:
+    def _with_audit(self, waiter: Waiter, request: wire.Request, source: str) -> Waiter:
+        if self._audit is None:
+            return waiter
         try:
             found = self._authority.find(request.token)
         except NoLeaderError:
             found = None
         accessor = found[1].accessor if found is not None else "unknown token"
-        return audit.asked(request, accessor, source)
+        return waiter._replace(audit=self._audit.asked(request, accessor, source))
 
     def _answer(
         self, request: wire.Request, waiter: Waiter, now: float, *, may_wait: bool = False
@@ -255,20 +259,22 @@ class Api:
     # --- other datacenters --------------------------------------------------------------------------------------------
 
     def _elsewhere(self, request: wire.Request, body: Elsewhere, waiter: Waiter, now: float) -> None:
-        choice = self._judge_failover(request.token, body) if body.service else None
-        self._gateway.ask(request.token, body, waiter, now, choice)
+        choice, rules = self._judge_failover(request.token, body) if body.service else (None, None)
+        self._gateway.ask(request.token, body, waiter, now, choice, rules)
 
-    def _judge_failover(self, token: str, body: Elsewhere) -> PreparedQuery | None:
-        """Return the prepared query that lends its token's rights for this request, or None.
-        Raises: DeniedError if there is none and the caller may not read the service."""
-        _, authorizer = self._authority.of(token)
+    def _judge_failover(self, token: str, body: Elsewhere) -> tuple[PreparedQuery | None, TokenRules | None]:
+        """Return the prepared query that lends its token for this request, or None, and the rules
+        that filter the instances. Raises: DeniedError if no token is lent and the caller may not
+        read the service."""
+        machine = self._node.machine
+        accessor, authorizer = self._authority.of(token)
         asked = asked_elsewhere(body) if body.prepared else None
         if isinstance(asked, wire.Read) and isinstance(asked.query, ServiceHealth):
             query = msgspec.structs.replace(asked.query, service=body.service, prepared=body.prepared)
-            if (choice := self._node.machine.failing_over(query, body.datacenter)) is not None:
-                return choice
+            if (choice := machine.failing_over(query, body.datacenter, self._authority.date())) is not None:
+                return choice, machine.rules_of(choice.token)
         authorizer.demand("service", body.service, "read")
-        return None
+        return None, None if authorizer.unrestricted else machine.rules_of(accessor)
 
     def _datacenters(self, request: wire.Request, body: DatacentersRequest, waiter: Waiter, now: float) -> Datacenters:
         own = self._operator.overview.servers()
@@ -403,25 +409,7 @@ class Api:
         return self._operator.handle(body, waiter._replace(deadline=deadline), now)
 
 
-def _flat(values: Iterable[Any]) -> Iterator[Any]:
-    for value in values:
-        if isinstance(value, tuple):
-            yield from _flat(value)
-        else:
-            yield value
-
-
-def _demand_short(request: wire.Request, size: int) -> None:
-    """Raise InvalidError if a name or token in the request is too long: requests may wait here for
-    long, and must not hold much memory. Commands are checked by the state."""
-    query = request.body.query if isinstance(request.body, _WITH_QUERY) else None
-    if isinstance(query, ReadTransaction):
-        transactions.check_length(query.steps)
-    if size <= _LONGEST_TEXT:
-        return  # no text can be longer than the whole request
-    texts = [request.token, *_flat(msgspec.structs.astuple(request.body))]
-    if query is not None:
-        texts += _flat(msgspec.structs.astuple(query))
-    for text in texts:
-        if isinstance(text, str) and (size := len(text.encode())) > _LONGEST_TEXT:
-            raise InvalidError(f"no name, key or token may have {size} bytes: {_LONGEST_TEXT} are allowed")
+def _check_lengths(request: wire.Request, size: int) -> None:
+    check_lengths(request.token, request.body, size)
+    if type(request.body) is Elsewhere and (forwarded := asked_elsewhere(request.body)) is not None:
+        check_lengths("", forwarded, size)

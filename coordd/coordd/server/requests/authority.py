@@ -3,6 +3,8 @@
 The permissions that are needed stand in `state.commands`, `state.queries` and `state.permissions`.
 """
 
+from collections.abc import Callable
+
 from coordd.access.authorizer import Authorizer
 from coordd.errors import BusyError, DeniedError, MovedError, NoLeaderError
 from coordd.messages import acl, command
@@ -13,8 +15,8 @@ from coordd.messages.lock import AcquireLocks
 from coordd.messages.prepared_query import PutPreparedQuery
 from coordd.messages.query import Query, StepError
 from coordd.server.node import Node
+from coordd.server.requests.quotas import Standing
 from coordd.server.requests.told_rights import ToldRights
-from coordd.server.requests.watches import Standing
 from coordd.state.access.permissions import refused_steps
 
 _OF_FIRST_CLUSTER: frozenset[type] = frozenset(
@@ -45,14 +47,31 @@ _OF_FIRST_CLUSTER: frozenset[type] = frozenset(
 class Authority:
     """Checks tokens in the node's present state, or in a group by what was `told`."""
 
-    def __init__(self, node: Node, told: ToldRights | None) -> None:
+    def __init__(self, node: Node, told: ToldRights | None, wall: Callable[[], float]) -> None:
         self._node = node
         self.told = told
+        self._wall = wall
+        self._checked_until = 0
+        """The date at the last call of `has_newly_expired`."""
+
+    def date(self) -> int:
+        """Return the Unix nanoseconds that most servers' clocks show. A token is refused from its
+        expiry on by this date. The leader deletes it later, once it trusts the clocks."""
+        return int((self._wall() - self._node.observed.clock_ahead_seconds) * 1e9)
+
+    def has_newly_expired(self) -> bool:
+        """Return whether a token has expired since the last call."""
+        since, self._checked_until = self._checked_until, self.date()
+        return self._node.machine.has_token_expiring(since, self._checked_until)
 
     def find(self, token: str) -> tuple[str, Authorizer] | None:
-        """Return the accessor and the authorizer of a token, or None. Raises: NoLeaderError in a
-        group that was not told them."""
-        return self._node.machine.authorizer(token) if self.told is None else self.told.of(token)
+        """Return the accessor and the authorizer of a token, or None if it is unknown or has expired.
+        Raises: NoLeaderError in a group that was not told them."""
+        if self.told is not None:
+            return self.told.of(token)
+        machine = self._node.machine
+        found = machine.authorizer(token)
+        return None if found is not None and found[0] and machine.has_expired(found[0], self.date()) else found
 
     def of(self, token: str) -> tuple[str, Authorizer]:
         """Return the accessor and the authorizer of a token. Raises: DeniedError if there is no

@@ -23,11 +23,12 @@ from coordd.messages.client import Read, ReadResult, ReplyBody, Subscribe, View
 from coordd.messages.prepared_query import FindPreparedQuery
 from coordd.messages.query import Query, ResolveToken, ServiceHealth
 from coordd.pause import time_to_work
-from coordd.places import OF_CONNECTION, Caller, Places
+from coordd.places import Caller
 from coordd.raft.output import ReadReady
 from coordd.server.node import Node
 from coordd.server.ports import Ports
 from coordd.server.requests.authority import Authority
+from coordd.server.requests.quotas import Quota, caller_of
 from coordd.server.requests.restricted import RestrictedIndexes
 from coordd.server.requests.told_rights import nothing_told
 from coordd.server.requests.waiting import Waiter, error_body
@@ -59,8 +60,8 @@ class _Waiting(NamedTuple):
     waiter: Waiter
     then: Callable[[float], ReplyBody | None]
     """Returns the answer, or None if that follows later."""
-    trusted: bool = False
-    """Whether it may take the last places."""
+    caller: Caller = ()
+    """The shares that it counts against while it waits."""
 
 
 class Reads:
@@ -68,10 +69,10 @@ class Reads:
 
     def __init__(self, node: Node, ports: Ports, watches: Watches) -> None:
         self._node = node
-        self.authority = Authority(node, ports.told_rights)
+        self.authority = Authority(node, ports.told_rights, ports.wall)
         self._answers = ports.answers
         self._watches = watches
-        self.places = Places(ports.settings.limits.pending_reads, "waiting reads")
+        self.places = Quota(ports.settings.limits.pending_reads, "waiting reads")
         """Places for all requests that wait here for a leader, a read index or the state."""
         self.longest_wait = ports.settings.limits.watch_wait_ms / 1000
         self._next: list[_Waiting] = []
@@ -106,6 +107,11 @@ class Reads:
         self._by_index(_Waiting(waiter, then))
         return None
 
+    def after_read_index(self, waiter: Waiter, then: Callable[[float], ReplyBody | None]) -> None:
+        """Answer with the result of `then(now)` once this server's state has all writes that were
+        acknowledged before this call. Raises: BusyError."""
+        self._by_index(_Waiting(waiter, then))
+
     def once_sure(self, waiter: Waiter, token: str, then: Callable[[float], ReplyBody | None]) -> None:
         """Answer with the result of `then(now)` once the rights of the token are known from a state
         with all writes that were acknowledged before this call. Raises: BusyError."""
@@ -120,7 +126,7 @@ class Reads:
             else:
                 self._answers.answer(waiter, error_body(nothing_told()))
 
-        told.ask(token, waiter.connection, known)
+        told.ask(token, waiter.connection, known, waiter.size)
 
     def await_leader(self, waiter: Waiter, then: Callable[[float], ReplyBody | None], now: float) -> bool:
         """Answer with the result of `then(now)` once there is a leader, or after
@@ -128,10 +134,10 @@ class Reads:
         if self._is_decided:
             return False
         try:
-            self.places.take(_caller(waiter))
+            waiting = self._admit(_Waiting(waiter, then))
         except BusyError:
             return False
-        self._for_a_leader.append((min(waiter.deadline, now + _ELECTION_SECONDS), _Waiting(waiter, then)))
+        self._for_a_leader.append((min(waiter.deadline, now + _ELECTION_SECONDS), waiting))
         return True
 
     @property
@@ -190,7 +196,7 @@ class Reads:
         over, now = begin_slice(clock), clock()
         while self._for_a_leader and (self._is_decided or self._for_a_leader[0][0] <= now) and not over():
             _, waiting = self._for_a_leader.popleft()
-            self.places.leave(_caller(waiting.waiter))
+            self.places.release(waiting.caller, waiting.waiter.size)
             self._go_on(waiting, clock())
         if self._next:
             asked, self._next = self._next, []
@@ -214,7 +220,11 @@ class Reads:
                 self._woken(watch, clock())
 
     def expire(self, now: float) -> None:
-        """Drop reads whose clients have stopped waiting. To be called regularly."""
+        """Drop reads whose clients have stopped waiting, and wake the watches if a token has
+        expired. To be called regularly."""
+        if self.authority.has_newly_expired():
+            self.forget()
+            self._watches.wake_all()
         unjudged, self._unjudged = self._unjudged, []
         self._watches.due |= {watch: None for watch in unjudged if self._watches.holds(watch)}
         for number, asked in list(self._confirming.items()):
@@ -253,21 +263,23 @@ class Reads:
         commit = self._node.raft.replica.log.commit
         if self._node.machine.applied >= commit:
             return self._evaluate(asked, now, under_lease=True)
-        waiting = self._wait(asked, under_lease=True)
-        self._count_one(waiting)
+        waiting = self._admit(self._wait(asked, under_lease=True))
         self._applying.append((commit, deque([waiting])))
         return None
 
     def _wait(self, asked: _OpenRead, *, under_lease: bool = False) -> _Waiting:
-        trusted = self.authority.standing(asked.token) == "management"
-        return _Waiting(asked.waiter, partial(self._evaluate, asked, under_lease=under_lease), trusted)
+        return _Waiting(asked.waiter, partial(self._evaluate, asked, under_lease=under_lease))
 
     def _by_index(self, asked: _Waiting) -> None:
-        self._count_one(asked)
-        self._next.append(asked)
+        self._next.append(self._admit(asked))
 
-    def _count_one(self, asked: _Waiting) -> None:
-        self.places.take(_caller(asked.waiter), trusted=asked.trusted)
+    def _admit(self, asked: _Waiting) -> _Waiting:
+        """Return the request with its place in the quota. Raises: BusyError."""
+        waiter = asked.waiter
+        standing = self.authority.standing(waiter.token)
+        caller = caller_of(waiter, waiter.token, standing)
+        self.places.acquire(caller, waiter.size, trusted=standing == "management")
+        return _Waiting(waiter, asked.then, caller)
 
     def _stale(self, asked: _OpenRead, now: float) -> ReplyBody | None:
         age = self._node.age(now)
@@ -291,7 +303,7 @@ class Reads:
         for index, asked in self._applying:
             while index <= applied and asked:
                 one = asked.popleft()
-                self.places.leave(_caller(one.waiter))
+                self.places.release(one.caller, one.waiter.size)
                 yield one
 
     def _go_on(self, one: _Waiting, now: float) -> None:
@@ -303,7 +315,7 @@ class Reads:
             self._answers.answer(one.waiter, body)
 
     def _refuse(self, one: _Waiting, error: RequestError) -> None:
-        self.places.leave(_caller(one.waiter))
+        self.places.release(one.caller, one.waiter.size)
         self._answers.answer(one.waiter, error_body(error))
 
     def _evaluate(
@@ -371,7 +383,7 @@ class Reads:
         if answer is None or known != follows_from:
             if shown is not None and shown == (machine.index_of(query, authorizer), False):
                 return None
-            answer = machine.query(query, authorizer, accessor)
+            answer = machine.query(query, authorizer, accessor, self.authority.date())
             if self.authority.told is not None and isinstance(query, ResolveToken):
                 answer = answer._replace(value=self.authority.told.rules(token))
             if answer.filtered or _leaves_out(query):
@@ -462,10 +474,6 @@ def _is_of_another_cluster(read: Read, applied: Index) -> bool:
     """Return whether the client's index is higher than any here, and so comes from a lost cluster.
     A `stale` read may just have found a server that lags."""
     return read.index > applied and read.consistency != "stale"
-
-
-def _caller(waiter: Waiter) -> Caller:
-    return ((OF_CONNECTION, waiter.connection),)
 
 
 def _leaves_out(query: Query) -> bool:

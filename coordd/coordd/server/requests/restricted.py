@@ -21,20 +21,26 @@ _MOST_ANSWERS = 16_384
 
 
 class RestrictedIndexes:
-    """The remembered answers of one server, as hashes."""
+    """The remembered queries and answers of one server, as hashes, so that their size is fixed."""
 
     def __init__(self) -> None:
-        self._seen: OrderedDict[tuple[str, Query], tuple[bytes, Index]] = OrderedDict()
+        self._seen: OrderedDict[bytes, tuple[bytes, Index]] = OrderedDict()
+        self._anonymous: OrderedDict[bytes, tuple[bytes, Index]] = OrderedDict()
+        """Entries of clients without a token, which evict no others."""
 
     def index(self, accessor: str, query: Query, value: QueryResult, applied: Index) -> Index:
         """Return the index of an answer that was produced from the state at `applied`."""
-        key = accessor, query
+        entries, key = self._seen if accessor else self._anonymous, _hash((accessor, query))
         seen = value.rows if isinstance(value, Timeline) else value  # how far it looked changes with hidden rows too
-        content = blake2b(_encode(seen), digest_size=16).digest()
-        known = self._seen.pop(key, None)
+        content = _hash(seen)
+        known = entries.pop(key, None)
         if known is None or known[0] != content:
             known = content, max(1, applied)
-            if len(self._seen) >= _MOST_ANSWERS:
-                self._seen.popitem(last=False)
-        self._seen[key] = known
+            if len(entries) >= _MOST_ANSWERS:
+                entries.popitem(last=False)
+        entries[key] = known
         return known[1]
+
+
+def _hash(value: object) -> bytes:
+    return blake2b(_encode(value), digest_size=16).digest()

@@ -8,8 +8,9 @@ An answer counts for `KEPT_SECONDS`. While it is used, it is renewed after half 
 here until their token is known, about a millisecond. If nothing is told in time, they are sent to
 another server, and this one hands leadership over (`belonging.py`).
 
-One connection has a share of the bytes that may wait. Only `_AT_ONCE` questions are under way, so that
-strangers with many wrong tokens don't hold up the first cluster. The connections take turns to ask.
+One connection has a share of the bytes that may wait, and so have all tokens together that were not
+valid before. Only `_AT_ONCE` questions are under way, so that strangers with many wrong tokens don't
+hold up the first cluster. The connections take turns to ask.
 """
 
 from collections import OrderedDict
@@ -22,7 +23,7 @@ from coordd.errors import CoorddError, DeniedError, NoLeaderError
 from coordd.messages.client import PROTOCOL_VERSION, Error, Read, ReadResult, ReplyBody, Request
 from coordd.messages.codec import decode_reply, encode_request
 from coordd.messages.query import ResolveToken, TokenRules
-from coordd.places import Places, Share
+from coordd.places import Caller, Places, Share
 from coordd.transport.pipe import Pipe
 
 KEPT_SECONDS = 5.0
@@ -38,7 +39,8 @@ _MOST_TOKENS = 1_024
 _AT_ONCE = 64
 _MOST_WAITING_BYTES, _LEAST_BYTES = 32 * 1024 * 1024, 1_024
 _OF_CONNECTION = Share(1 / 16, "over this connection")
-"""Enough for the largest request."""
+"""Enough for the largest frame. A request that is larger in memory takes the whole share."""
+_OF_UNKNOWN = Share(1 / 2, "with tokens that are not known yet")
 
 Then = Callable[[], None]
 """Called when the rights of a token are known, or when waiting longer is in vain."""
@@ -61,8 +63,8 @@ class _Question(NamedTuple):
 
 class _OpenQuestion(NamedTuple):
     at: float
-    waiting: list[tuple[bytes, int, Then]]
-    """The connection and size of each request that waits, and what to do then."""
+    waiting: list[tuple[Caller, int, Then]]
+    """The shares and the size of each request that waits, and what to do then."""
 
 
 class ToldRights:
@@ -124,13 +126,15 @@ class ToldRights:
         self, token: str, connection: bytes = b"", then: Then | None = None, size: int = 0, *, surely: bool = True
     ) -> None:
         """Ask for the rights of a token, and then call `then`. Raises: BusyError."""
+        caller: Caller = ((_OF_CONNECTION, connection),)
         if then is not None:
-            size = max(size, _LEAST_BYTES)
-            self._places.take(((_OF_CONNECTION, connection),), size)
+            caller += () if token and token in self._valid else ((_OF_UNKNOWN, ""),)
+            size = min(max(size, _LEAST_BYTES), int(_OF_CONNECTION.part * _MOST_WAITING_BYTES))
+            self._places.take(caller, size)
         questions = self._next.setdefault(connection, {})
         asked = questions.setdefault(_Question(token, surely), _OpenQuestion(self.clock(), []))
         if then is not None:
-            asked.waiting.append((connection, size, then))
+            asked.waiting.append((caller, size, then))
         self._send()
 
     def take_in(self) -> None:
@@ -181,8 +185,8 @@ class ToldRights:
         if len(place) > _MOST_TOKENS:
             place.popitem(last=False)
         self.is_sure = told.is_known and (question.surely or told.rules is None)
-        for connection, size, then in asked.waiting:
-            self._places.leave(((_OF_CONNECTION, connection),), size)
+        for caller, size, then in asked.waiting:
+            self._places.leave(caller, size)
             then()
         self.is_sure = False
 

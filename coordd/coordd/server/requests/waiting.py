@@ -26,6 +26,12 @@ class Waiter(NamedTuple):
     """Called with each answer, to log it."""
     then: Callable[[ReplyBody], None] | None = None
     """Called with the answer, instead of sending it to the client."""
+    token: str = ""
+    size: int = 0
+    """Bytes of memory that the request keeps allocated while it waits."""
+
+    def __repr__(self) -> str:  # without the token, which is a secret
+        return f"Waiter({self.connection!r}, {self.request}, {self.deadline})"
 
 
 class Waits(Generic[T]):

@@ -9,20 +9,20 @@ of the timeline, which changes all the time, are woken at most once a second.
   previous one. It may receive as many views as its client has given it credit for. Changes without
   credit are combined in the next view. So a slow client costs one flag, not a queue.
 
-The watches have places that all clients share (`coordd.places`). An agent may need thousands, for all
-programs of its host. A subscription ends when its client has been silent for `idle` seconds, a
+The watches have places and bytes that all clients share (`quotas.py`). An agent may need thousands, for
+all programs of its host. A subscription ends when its client has been silent for `idle` seconds, a
 blocking read when its client cancels it, and both when their connection is lost.
 """
 
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
-from typing import Literal, TypeAlias
 
 from coordd.messages.client import Read, Subscribe
 from coordd.messages.query import Query
 from coordd.messages.timeline import ListTimeline
-from coordd.places import OF_CONNECTION, OF_STRANGERS, OF_TOKEN, Caller, Places
+from coordd.places import Caller
+from coordd.server.requests.quotas import Quota, Standing, caller_of
 from coordd.server.requests.waiting import Waiter, Waits
 from coordd.state.topics import KV, KV_PREFIX, Topic
 from coordd.types import Index
@@ -32,9 +32,6 @@ _MOST_CREDIT = 64
 _SELDOM_SECONDS = 1.0
 _SILENT_SECONDS = 12.0
 """Clients send a keepalive every 10 seconds."""
-
-Standing: TypeAlias = Literal["stranger", "known", "management"]
-"""How far a client is trusted. With ACLs on, a "stranger" is a client without a valid token."""
 
 
 @dataclass(slots=True, eq=False)
@@ -89,7 +86,7 @@ class Watches:
     """All blocking reads and subscriptions of one server."""
 
     def __init__(self, limit: int, idle: float, topics_of: Callable[[Query], tuple[Topic, ...]]) -> None:
-        self.places = Places(limit, "blocking reads and subscriptions")
+        self.places = Quota(limit, "blocking reads and subscriptions")
         self.idle = idle
         self._topics_of = topics_of
         self._by_topic: dict[Topic, dict[Watch, None]] = {}
@@ -217,7 +214,7 @@ class Watches:
             self._remove(subscription)
 
     def _add(self, watch: Watch) -> None:
-        self.places.take(_caller(watch), trusted=watch.standing == "management")
+        self.places.acquire(_caller(watch), watch.waiter.size, trusted=watch.standing == "management")
         for topic in watch.topics:
             self._by_topic.setdefault(topic, {})[watch] = None
             if topic[0] == KV_PREFIX:
@@ -225,7 +222,7 @@ class Watches:
                 self._prefix_lengths[length] = self._prefix_lengths.get(length, 0) + 1
 
     def _remove(self, watch: Watch) -> None:
-        self.places.leave(_caller(watch))
+        self.places.release(_caller(watch), watch.waiter.size)
         self.due.pop(watch, None)
         self._later.pop(watch, None)
         for topic in watch.topics:
@@ -304,7 +301,4 @@ def _is_seldom(asked: Read | Subscribe) -> bool:
 
 
 def _caller(watch: Watch) -> Caller:
-    over = OF_CONNECTION, watch.waiter.connection
-    if watch.standing == "management":
-        return (over,)
-    return over, ((OF_TOKEN, watch.token) if watch.standing == "known" else (OF_STRANGERS, ""))
+    return caller_of(watch.waiter, watch.token, watch.standing)

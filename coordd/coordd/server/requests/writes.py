@@ -21,6 +21,7 @@ from coordd.messages.acl_query import Login
 from coordd.messages.archive import FinishRestore
 from coordd.messages.codec import MAX_COMMAND_BYTES
 from coordd.messages.command import (
+    AclBootstrap,
     Command,
     CreateSession,
     DestroySession,
@@ -36,6 +37,7 @@ from coordd.messages.command import (
     encode,
 )
 from coordd.messages.copies import FollowKeys
+from coordd.messages.datacenter import JoinDatacenter
 from coordd.messages.entry import UNREADABLE, CommandHeader, encode_command
 from coordd.messages.groups import AddGroup
 from coordd.messages.keyspace import KvChange
@@ -68,6 +70,8 @@ _ORDINARY = frozenset((KvPut, KvDelete, KvChange, AcquireLocks, ReleaseLocks))
 _LARGEST = (1 << 63) - 1
 _MOST_ADDED_BYTES = 64 * 1024
 """How many bytes the leader may add to a client's command, which must not be refused for them."""
+_MAX_OPEN_COMMAND_BYTES = 64 * 1024
+"""Limit for commands that need no permission. Valid ones are far smaller."""
 _MOST_PARTS = 2 * MOST_PARTS
 """Most services, checks and coordinates in one command. The loop looks each of them up before it
 proposes the command, which takes about 50 ms for this many."""
@@ -111,10 +115,12 @@ class Writes:
             self._authority.demand(token, command)
             self._add(body, raw, waiter, now)
             return None
+        if len(raw) > _MAX_OPEN_COMMAND_BYTES and _is_open(command):
+            raise InvalidError(f"{type(command).__name__} has {len(raw)} bytes, {_MAX_OPEN_COMMAND_BYTES} are allowed")
         return self._take_special(token, body, command, waiter, now)
 
     def _take_special(
-        self, token: str, body: wire.Write, command: Command, waiter: Waiter, now: float
+        self, token: str, body: wire.Write, command: Command, waiter: Waiter, now: float, *, confirmed: bool = False
     ) -> wire.ReplyBody | None:
         machine = self._node.machine
         if machine.feature_level < features.SUPPORTED:
@@ -136,9 +142,11 @@ class Writes:
         # can't read. The result may be longer: a client can encode a number in one byte for which
         # this takes nine.
         raw = _demand_length(encode(command), added=_MOST_ADDED_BYTES)
-        known = body.client in machine.clients
-        if (answer := self._needless(command, authorizer, known)) and self._reads.is_current():
-            return answer
+        if answer := self._needless(command, authorizer, body):
+            if confirmed or self._reads.is_current():
+                return answer
+            self._reads.after_read_index(waiter, partial(self._take_confirmed, token, body, command, waiter))
+            return None
         self._demand_space(command)
         if isinstance(command, RegisterClient) and body.client:
             raise InvalidError("a registration carries no client number")
@@ -160,6 +168,14 @@ class Writes:
             if isinstance(change, Register):
                 self._duties.registered(change.node, now)
         return None
+
+    def _take_confirmed(
+        self, token: str, body: wire.Write, command: Command, waiter: Waiter, now: float
+    ) -> wire.ReplyBody | None:
+        """Check a write again, now that the state has all writes that were acknowledged before it."""
+        if not self._node.ready:
+            raise NotLeaderError("this server does not lead")
+        return self._take_special(token, body, command, waiter, now, confirmed=True)
 
     def _follow(self, body: wire.Write, command: bytes, waiter: Waiter, now: float, fault: RequestError | None) -> None:
         """Propose `FollowKeys`, unless the other datacenter can't be copied."""
@@ -198,17 +214,17 @@ class Writes:
         clients = self._node.machine.clients
         return bool(body.client) and (body.client not in clients or clients.has_result(body.client, body.number))
 
-    def _needless(self, command: Command, authorizer: Authorizer, known: bool) -> wire.Written | None:
+    def _needless(self, command: Command, authorizer: Authorizer, body: wire.Write) -> wire.Written | None:
         """Return the answer to a write that needs no log entry, or None. So a client that may write
-        nothing can't fill the log. If the client is `known`, the write may be a repetition that has
-        a result."""
+        nothing can't fill the log. A repeated write gets the result of its first attempt."""
         machine = self._node.machine
         if isinstance(command, DestroySession) and not machine.required(command):
             # There is no such session. It might just be under way, but not for a token that may
             # write nothing.
             return None if SOME_WRITE.permission.granted(authorizer) else wire.Written(Done(machine.applied))
-        refusal = None if known else machine.refusal(command)
-        return wire.Written(refusal) if refusal else None
+        if (refusal := machine.refusal(command)) is None:
+            return None
+        return wire.Written(machine.clients.result_of(body.client, body.number) or refusal)
 
     def _add(
         self, body: wire.Write, command: bytes, waiter: Waiter, now: float, before: Sequence[Command] = ()
@@ -230,6 +246,8 @@ class Writes:
         replace, accessor = msgspec.structs.replace, authorizer.accessor
         if isinstance(command, AclStart):
             return replace(command, reset=reset_index(self._folder))
+        if isinstance(command, RegisterClient) and not (command.id or OPERATOR_WRITE.permission.granted(authorizer)):
+            return replace(command, id=1 + secrets.randbits(62))  # a token's share counts clients by their ids
         if isinstance(command, AddGroup):
             return replace(command, secret=secrets.token_hex(32))
         if isinstance(command, AclEnrol):
@@ -296,6 +314,12 @@ def _demand_length(command: bytes, *, added: int = 0) -> bytes:
     if len(command) > MAX_COMMAND_BYTES + added:
         raise InvalidError(f"the command has {len(command)} bytes, {MAX_COMMAND_BYTES} are allowed")
     return command
+
+
+def _is_open(command: Command) -> bool:
+    """Return whether the command needs no permission, and is only checked when it is applied."""
+    is_invited = isinstance(command, JoinDatacenter) and bool(command.secret)
+    return is_invited or isinstance(command, AclBootstrap | AclStart | AclEnrol)
 
 
 def _changes(command: Command) -> Iterable[Command | None]:

@@ -53,17 +53,8 @@ def default_policy(rows: Rows) -> Default:
 def start(rows: Rows, command: AclBootstrap | acl.AclStart) -> Done:
     """Make the first management token. `AclBootstrap` is the command of feature level 1."""
     demand_startable(rows, command)
-    accessor, description = command.accessor, "Bootstrap Token"
-    if isinstance(command, acl.AclStart):
-        description = command.description
-        check_text("description", description, 1024)
-        check_text("sealed secret", command.sealed + command.key, _LONGEST_SEALED)
-    check_name("accessor", accessor, strict=True)
-    if accessor == ANONYMOUS:
-        raise Refused("invalid", f"{ANONYMOUS!a} is the accessor of those without a token; draw another one")
-    _check_secret(rows, accessor, command.secret_hash)
-    if rows.tokens.get(accessor) is not None:
-        raise Refused("conflict", f"token {accessor!a} exists already; draw another accessor")
+    accessor = command.accessor
+    description = command.description if isinstance(command, acl.AclStart) else "Bootstrap Token"
     rows.tokens.put(_token(rows, AclPutToken(accessor, command.secret_hash, (), description, True)))
     if isinstance(command, acl.AclStart):
         rows.token_details.put(
@@ -80,12 +71,22 @@ def start(rows: Rows, command: AclBootstrap | acl.AclStart) -> Done:
 
 
 def demand_startable(rows: Rows, command: AclBootstrap | acl.AclStart) -> None:
-    """Raises: Refused if the first management token was made already."""
+    """Raises: Refused if the first management token was made already, or the command is invalid."""
     before = started(rows)
     if before and isinstance(command, AclBootstrap):
         raise Refused("denied", f"ACLs were bootstrapped at index {before}; use the token made then")
     if before and isinstance(command, acl.AclStart) and command.reset != before:
         raise Refused("denied", f"ACL bootstrap no longer allowed (reset index: {before})")
+    accessor = command.accessor
+    if isinstance(command, acl.AclStart):
+        check_text("description", command.description, 1024)
+        check_text("sealed secret", command.sealed + command.key, _LONGEST_SEALED)
+    check_name("accessor", accessor, strict=True)
+    if accessor == ANONYMOUS:
+        raise Refused("invalid", f"{ANONYMOUS!a} is the accessor of those without a token; draw another one")
+    _check_secret(rows, accessor, command.secret_hash)
+    if rows.tokens.get(accessor) is not None:
+        raise Refused("conflict", f"token {accessor!a} exists already; draw another accessor")
 
 
 def configure(rows: Rows, command: acl.AclConfigure) -> Done:

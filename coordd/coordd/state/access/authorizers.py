@@ -85,6 +85,12 @@ def _policy_rules(rows: Rows, name: str) -> str:
     return row.rules if details.here else ""
 
 
+def has_expired(rows: Rows, accessor: str, date: int) -> bool:
+    """Return whether a token's expiry is not after `date`, in Unix nanoseconds."""
+    details = rows.token_details.get(accessor)
+    return details is not None and 0 < details.expires <= date
+
+
 class Authorizers:
     """A limited cache of authorizers by secret, to be cleared when a policy or token changes."""
 
@@ -108,10 +114,10 @@ class Authorizers:
             self._known[hashed] = known
         return known
 
-    def of_accessor(self, accessor: str) -> Authorizer:
+    def of_accessor(self, accessor: str, date: int = 0) -> Authorizer:
         """Return the authorizer of the token whose rights a prepared query lends. It denies
-        everything if the token was deleted."""
-        token = self._rows.tokens.get(accessor)
+        everything if the token was deleted, or has expired at `date`."""
+        token = None if has_expired(self._rows, accessor, date) else self._rows.tokens.get(accessor)
         known = self._of_hash(token.secret_sha256) if token is not None else None
         return known[1] if known is not None else DENY_ALL
 

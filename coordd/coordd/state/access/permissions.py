@@ -383,7 +383,10 @@ def _expect(rows: Rows, expect: command.Expect | None) -> Permissions:
 def prepared_query_put(rows: Rows, item: prepared_query.PutPreparedQuery) -> Permissions:
     given = item.query
     ruled = (Permission("query", given.name, "write"),) if given.name or given.template else SOME_WRITE(rows, item)
-    return ruled + prepared_query_delete(rows, prepared_query.DeletePreparedQuery(item.id))
+    needed = ruled + prepared_query_delete(rows, prepared_query.DeletePreparedQuery(item.id))
+    if rows.feature_level < 11 and prepared_queries.extends_failover(rows, item):  # later the state refuses it
+        return needed + ACL_WRITE(rows, item)
+    return needed
 
 
 def prepared_query_delete(rows: Rows, item: prepared_query.DeletePreparedQuery) -> Permissions:

@@ -31,7 +31,7 @@ def own_token(rows: Rows, query: acl_query.OwnToken, authorizer: Authorizer, acc
     return q.Tokens((_token(rows, row, may_open, WallClock(rows)),) if row is not None else ())
 
 
-def resolve_token(rows: Rows, query: q.ResolveToken, authorizer: Authorizer, accessor: str) -> q.QueryResult:
+def resolve_token(rows: Rows, query: q.ResolveToken, authorizer: Authorizer, accessor: str) -> q.TokenRules:
     """Return what the asking token may do. The asker adds the secret."""
     rights = rights_of(rows, rows.tokens.get(accessor or ANONYMOUS))
     enabled = rows.acl_enabled > 0

@@ -52,6 +52,8 @@ them, so they apply the query's filters."""
 _CHOICE = ("tags", "only_passing", "node_meta", "service_meta")
 """Fields by which a query filters the instances of its service, apart from their checks."""
 _FAILOVER = ("nearest_datacenters", "datacenters")
+_EDITABLE = ("name", "session", "near", "ttl", "template", "regexp", "remove_empty_tags")
+"""Fields that don't decide which instances a lent token shows. A template can't have a token."""
 _definition = msgspec.json.Decoder(PreparedQuery).decode
 
 
@@ -125,11 +127,28 @@ def _keeps_token(rows: Rows, command: PutPreparedQuery, old: PreparedQueryRow | 
     before = _definition(old.definition) if old is not None else None
     if before is None or before.token != command.query.token:
         return False
-    return rows.feature_level < 4 or not command.owner or _instances(before) == _instances(command.query)
+    if rows.feature_level < 4 or not command.owner:
+        return True
+    if rows.feature_level >= 11 and extends_failover(rows, command):
+        return False
+    return _selection(before) == _selection(command.query)
 
 
-def _instances(query: PreparedQuery) -> tuple[object, ...]:
-    return fold(query.service), query.mesh, query.ignore_checks, *(getattr(query, name) for name in _CHOICE)
+def _selection(query: PreparedQuery) -> dict[str, object]:
+    """Return the fields that decide which instances the query chooses in one datacenter."""
+    fields = msgspec.structs.asdict(query) | {"service": fold(query.service)}
+    return {name: value for name, value in fields.items() if name not in (*_EDITABLE, *_FAILOVER)}
+
+
+def extends_failover(rows: Rows, command: PutPreparedQuery) -> bool:
+    """Return whether the command lends a query's token in more datacenters without its secret."""
+    old, new = rows.prepared_queries.get(command.id), command.query
+    if old is None or not new.token or command.secret_hash:
+        return False
+    before = _definition(old.definition)
+    nearest, nearest_before = new.nearest_datacenters, before.nearest_datacenters
+    more_nearest = nearest not in (0, nearest_before) and not 0 < nearest < nearest_before
+    return more_nearest or not set(new.datacenters) <= set(before.datacenters)
 
 
 def _check(rows: Rows, query: PreparedQuery) -> None:

@@ -1,0 +1,89 @@
+"""Limits on the size of requests, and on the memory of requests that wait.
+
+A request that waits takes one place of a `Quota`. The first `FREE_BYTES` of its memory are covered
+by that place. The rest counts against a byte limit that has the same shares, so a few large
+requests can't fill the server and don't keep small ones out.
+"""
+
+from collections.abc import Iterable, Iterator
+from typing import Any, Literal, TypeAlias
+
+import msgspec
+
+from coordd.errors import BusyError, InvalidError
+from coordd.messages import client as wire
+from coordd.messages.query import ReadTransaction
+from coordd.messages.value_count import FREE_BYTES, decoded_size
+from coordd.places import OF_CONNECTION, OF_STRANGERS, OF_TOKEN, Caller, Places
+from coordd.server.requests.waiting import Waiter
+from coordd.state.keys import transactions
+from coordd.state.limits import Limits
+
+MAX_BYTES = 64 * 1024 * 1024
+_MAX_STRING_BYTES = Limits().key_bytes
+"""Limit for a name, key or token."""
+_SMALL_FRAME_BYTES = 96
+"""A frame up to this size is not measured: decoded, it takes about `FREE_BYTES` at most."""
+
+Standing: TypeAlias = Literal["stranger", "known", "management"]
+"""How far a client is trusted. With ACLs on, a "stranger" is a client without a valid token."""
+
+
+class Quota(Places):
+    """Places for waiting requests, limited in number and in bytes."""
+
+    def __init__(self, most: int, what: str) -> None:
+        super().__init__(most, what)
+        self._bytes = Places(MAX_BYTES, f"bytes in {what}")
+
+    def acquire(self, caller: Caller, size: int, *, trusted: bool = False) -> None:
+        """Take a place for a request with `size` bytes in memory. Raises: BusyError."""
+        self.take(caller, trusted=trusted)
+        if size > FREE_BYTES:
+            try:
+                self._bytes.take(caller, size - FREE_BYTES, trusted=trusted)
+            except BusyError:
+                self.leave(caller)
+                raise
+
+    def release(self, caller: Caller, size: int) -> None:
+        self.leave(caller)
+        if size > FREE_BYTES:
+            self._bytes.leave(caller, size - FREE_BYTES)
+
+
+def caller_of(waiter: Waiter, token: str, standing: Standing) -> Caller:
+    """Return the shares that a request counts against. Unauthenticated clients have one together."""
+    connection = OF_CONNECTION, waiter.connection
+    if standing == "management":
+        return (connection,)
+    return connection, ((OF_TOKEN, token) if standing == "known" else (OF_STRANGERS, ""))
+
+
+def memory_of(request: wire.Request, frame_bytes: int) -> int:
+    """Return about how many bytes a decoded request keeps allocated."""
+    if frame_bytes <= _SMALL_FRAME_BYTES or type(request.body) is wire.Write:  # a command stays encoded
+        return frame_bytes
+    return max(frame_bytes, decoded_size(request))
+
+
+def check_lengths(token: str, body: wire.Body, frame_bytes: int) -> None:
+    """Raise InvalidError if a token, or a name or key in the request or its query, is too long.
+    The state checks commands. Strings in nested structs only count against quotas."""
+    query = body.query if type(body) is wire.Read or type(body) is wire.Subscribe else None
+    if type(query) is ReadTransaction:
+        transactions.check_length(query.steps)
+    if frame_bytes <= _MAX_STRING_BYTES:
+        return
+    fields = (token, msgspec.structs.astuple(body), msgspec.structs.astuple(query) if query is not None else ())
+    for text in _flat(fields):
+        if isinstance(text, str) and (size := len(text.encode())) > _MAX_STRING_BYTES:
+            raise InvalidError(f"no name, key or token may have {size} bytes: {_MAX_STRING_BYTES} are allowed")
+
+
+def _flat(values: Iterable[Any]) -> Iterator[Any]:
+    for value in values:
+        if isinstance(value, tuple):
+            yield from _flat(value)
+        else:
+            yield value
