@@ -9,9 +9,9 @@ elsewhere. So ranges of keys must be compared with the functions of this module.
 
 import codecs
 import re
-from collections.abc import Sequence
-from functools import lru_cache
-from typing import NamedTuple
+from collections.abc import Callable, Sequence
+from functools import lru_cache, wraps
+from typing import NamedTuple, TypeVar
 
 from coordd.messages.keyspace import prefix_end
 
@@ -24,6 +24,20 @@ _NOT_IN_ORDER = re.compile("[\0\U0010fe00-\U0010ffff]")
 _LAST, _SURROGATES = 0x10FFFF, range(0xD800, 0xE000)
 _MOST_KNOWN = 256
 """How many ranges are remembered. Each change asks several times for those that somebody watches."""
+_MAX_CACHED_LENGTH = 4_200
+"""Fits two bounds as long as the longest key. Clients may send far longer ones."""
+
+T = TypeVar("T")
+
+
+def _cached_if_short(function: Callable[[str, str], T]) -> Callable[[str, str], T]:
+    cached = lru_cache(_MOST_KNOWN)(function)
+
+    @wraps(function)
+    def call(key: str, end: str) -> T:
+        return cached(key, end) if len(key) + len(end) <= _MAX_CACHED_LENGTH else function(key, end)
+
+    return call
 
 
 class ByteRange(NamedTuple):
@@ -77,7 +91,7 @@ def behind(prefix: bytes) -> bytes:
     return kept[:-1] + bytes((kept[-1] + 1,)) if kept else b""
 
 
-@lru_cache(_MOST_KNOWN)
+@_cached_if_short
 def byte_range(key: str, end: str) -> ByteRange:
     """Return the range between two texts in bytes. An `end` that was computed from the prefix `key`
     means all keys with this prefix."""
@@ -105,7 +119,7 @@ def first_text(bound: bytes) -> str | None:
     return prefix_end(begin) or None
 
 
-@lru_cache(_MOST_KNOWN)
+@_cached_if_short
 def common_prefix(key: str, end: str) -> str:
     """Return the prefix that all keys of the range have in common, as a text."""
     common = key[: _common_length(key, end)]
@@ -113,7 +127,7 @@ def common_prefix(key: str, end: str) -> str:
     return ordered_part(longer if behind(bytes_of(longer)) == byte_range(key, end).end else common)
 
 
-@lru_cache(_MOST_KNOWN)
+@_cached_if_short
 def longest_prefix(key: str, end: str) -> str:
     """Return the longest text with which all keys of the range begin. Unlike `common_prefix`, it
     may have characters that stand for bytes."""

@@ -2,6 +2,7 @@
 
 import random
 import sqlite3
+import sys
 from collections.abc import Callable
 from contextlib import closing
 from functools import partial
@@ -11,7 +12,7 @@ import pytest
 
 from coordd.messages import levels
 from coordd.messages.command import RaiseFeatureLevel
-from coordd.messages.key_bytes import BYTES, bytes_of, text_of
+from coordd.messages.key_bytes import BYTES, byte_range, bytes_of, common_prefix, longest_prefix, text_of
 from coordd.messages.keyspace import (
     Choice,
     Chosen,
@@ -167,6 +168,14 @@ def test_revision_stays_readable_when_only_its_own_events_expire(level: int, los
     oldest = world.get(HistoryInfo, GetHistory()).compacted
     assert oldest == revision + lost
     assert read(world, ReadRange("", "", revision=oldest, count_only=True)).count == 255 + lost
+
+
+@pytest.mark.parametrize("function", [byte_range, common_prefix, longest_prefix])
+def test_long_bounds_are_not_retained(function: Callable[[str, str], object]) -> None:
+    key = "k" * 5_000
+    references = sys.getrefcount(key)
+    function(key, "l")
+    assert sys.getrefcount(key) == references
 
 
 def test_state_file_without_byte_order_indexes_is_migrated(tmp_path: Path) -> None:
