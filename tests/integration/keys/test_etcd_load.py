@@ -1,5 +1,6 @@
 """etcd's API of a real agent takes bursts that etcd takes."""
 
+import signal
 from collections import Counter
 
 import grpc
@@ -13,7 +14,12 @@ __all__ = ["api"]
 
 def test_2000_concurrent_puts_are_not_refused(api: Api) -> None:
     put = api.method("KV/Put", "PutResponse")
-    calls = [put.future(wire.PutRequest(key=b"k%d" % number), timeout=4 * PATIENCE) for number in range(2000)]
+    api.put("first", "opens the connection")
+    api.agent.process.send_signal(signal.SIGSTOP)  # so that all calls arrive at once
+    try:
+        calls = [put.future(wire.PutRequest(key=b"k%d" % number), timeout=4 * PATIENCE) for number in range(2000)]
+    finally:
+        api.agent.process.send_signal(signal.SIGCONT)
     codes = Counter(call.code() for call in calls)
     assert codes[grpc.StatusCode.OK] > 0
     assert set(codes) <= {grpc.StatusCode.OK, grpc.StatusCode.UNAVAILABLE}, "only an overloaded host may time out"
