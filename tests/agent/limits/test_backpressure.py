@@ -100,6 +100,21 @@ async def test_blocked_reply_gets_its_window_update_despite_the_backlog(monkeypa
     assert succeeded(await link.settle()) == 10
 
 
+async def test_ranges_wait_while_the_client_does_not_take_their_responses(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def read(caller: Caller, request: Any) -> Any:
+        return wire.PutRequest(value=bytes(60_000))
+
+    monkeypatch.setattr(http2, "MAX_RANGES", 4)
+    link = Link([Method("t/range", "", "RangeRequest", read)])
+    link.backend.memory.most = 1_000_000
+    link.to_server += GREETING + calls("range", 40)
+    replies = await link.settle()
+    link.to_server += frame(RESET, 0, 3, bytes(4)) + frame(RESET, 0, 79, bytes(4))
+    link.to_server += frame(WINDOW, 0, 0, (1 << 30).to_bytes(4))
+    assert succeeded(replies + await link.settle()) == 38
+    await link.disconnect()
+
+
 async def test_streams_beyond_the_memory_quota_are_refused_and_counted() -> None:
     link, refusals = Link(), REFUSALS.counts["etcd_memory"]
     link.backend.memory.most = 100_000

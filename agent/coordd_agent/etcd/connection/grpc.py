@@ -176,6 +176,8 @@ class GrpcCall:
         try:
             if not self._messages:
                 raise EtcdError(INTERNAL, "the request has no message")
+            if method.request == "RangeRequest":
+                await self._stream.acquire_range_slot()
             caller = self._caller(method)
             await admit(caller, method)
             request = _decoded(method.request, self._messages.popleft())

@@ -5,7 +5,7 @@ times as much processor time, as it does with `grpcio` (agent/DESIGN.md has the 
 
 The agent limits what a client can send: the size of headers and frames, and the data on each stream
 (`stream.py`). Streams have no limit by number; each counts against the API's memory quota. Clients
-that were told such a limit would hold back further calls for as long as their watches last.
+that know of such a limit would hold back further calls for as long as their watches last.
 
 Backpressure keeps a busy client below that quota. The connection stops reading
 
@@ -54,6 +54,9 @@ _BACKLOG_BYTES = 16 * 1024
 """A call counts once more for each so many bytes of its request."""
 MAX_UPLOADS = 8
 """Unary requests of a connection that get more than their first window while memory is scarce."""
+MAX_RANGES = 128
+"""Ranges of a connection that are being read or sent; further ones wait. Their responses would pile
+up at a slow client. So many of the largest values fit into the memory quota."""
 FRAMES_PER_TURN = 1024
 _BYTES_PER_FRAME = 16
 """Parsing so many bytes of headers or settings takes about as long as handling a frame."""
@@ -111,6 +114,8 @@ class Http2(asyncio.Protocol):
         """The weight of each unanswered call, by stream."""
         self._backlog_weight = 0
         self._max_backlog = MAX_BACKLOG
+        self._range_slots = asyncio.Semaphore(MAX_RANGES)
+        self._ranges: set[int] = set()
         self._uploads: set[int] = set()
         self._queued_uploads: dict[int, Stream] = {}
         self._budget = FRAMES_PER_TURN
@@ -217,6 +222,10 @@ class Http2(asyncio.Protocol):
             self._resume_soon()
         else:
             self._blocked.pop(stream.id, None)
+
+    async def acquire_range_slot(self, stream: Stream) -> None:
+        await self._range_slots.acquire()
+        self._ranges.add(stream.id)
 
     def may_upload(self, stream: Stream) -> bool:
         if len(self._uploads) < MAX_UPLOADS:
@@ -422,6 +431,9 @@ class Http2(asyncio.Protocol):
         del self._streams[stream.id]
         self._blocked.pop(stream.id, None)
         self._backlog_weight -= self._backlog.pop(stream.id, 0)
+        if stream.id in self._ranges:
+            self._ranges.remove(stream.id)
+            self._range_slots.release()
         if self._uploads:
             self._end_upload(stream)
         self._resume_soon()

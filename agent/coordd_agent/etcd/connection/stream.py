@@ -74,6 +74,8 @@ class Connection(Protocol):
 
     def add_backlog(self, stream: "Stream", size: int) -> None: ...
 
+    async def acquire_range_slot(self, stream: "Stream") -> None: ...
+
     def set_blocked(self, stream: "Stream", *, blocked: bool) -> None:
         """Record whether the stream has data that waits for flow control."""
         ...
@@ -139,6 +141,11 @@ class Stream:
         """Count a complete request that will end without further input from the client. The
         connection stops reading while it has too many of these."""
         self._connection.add_backlog(self, size)
+
+    async def acquire_range_slot(self) -> None:
+        """Wait until the connection has few unsent range responses. The slot is held until the
+        stream ends."""
+        await self._connection.acquire_range_slot(self)
 
     def take(self, size: int) -> None:
         """Count data that has come. Raises: ConnectionFaultError if it was not allowed that much."""
