@@ -248,9 +248,19 @@ class HttpSettings:
     idle_s: int = setting(
         "silence after which a connection without a request is closed", default=120, unit="s", least=1, most=3_600
     )
-    connections: int = setting("connections at once", default=20_000, unit="connections", least=16, most=1_000_000)
+    connections: int = setting(
+        "connections at once; all APIs together use at most three quarters of the file descriptors",
+        default=20_000,
+        unit="connections",
+        least=16,
+        most=1_000_000,
+    )
     connections_per_address: int = setting(
-        "of them from one other host", default=200, unit="connections", least=1, most=1_000_000
+        "of them from one other host; with the default, etcd's API allows three quarters of `connections`",
+        default=200,
+        unit="connections",
+        least=1,
+        most=1_000_000,
     )
     requests_per_s: int = setting(
         "requests a second of one token, and of one other host; beyond, the answer is 429; 0 for no limit, and none "

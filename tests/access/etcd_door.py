@@ -14,8 +14,8 @@ from tests.agent.etcd.served import Etcd
 
 NOTE = """Here management has made the user `ann`, the lease 7 and the leader of `other/e`. A user has the rights of his roles.
 
-- **What one call may cost all others.** A request has 2 MiB and a response 2 GiB at most, and a connection 10,000 calls at
-  once. What was sent in part, or is not read by its client, shares 256 MiB, of which one token gets three quarters.
+- **What one call may cost all others.** A request has 2 MiB and a response 2 GiB at most. A connection with many unanswered
+  calls is read more slowly. Open calls and unsent responses share 256 MiB, of which one token gets three quarters.
   Passwords are looked at one by one, each user's in its turn.
 - **What is left of a call whose client goes away.** A write that was sent takes effect. `Lock` and `Campaign` take their
   key back. `AuthEnable` and changes of users and roles are complete or can be repeated, and nobody waits for them."""

@@ -3,7 +3,7 @@ answers.
 
 While no server can be reached, the last known permissions of a token stay valid for a day. A token
 that the agent has never seen may do nothing then, unless access control was off when a server last
-answered. A slow server is treated the same: after a short wait the request goes on with the cached
+answered. A slow server is treated the same: after a short wait the request continues with the cached
 permissions, and the lookup completes in the background.
 
 Valid tokens have a cache of their own, so invented tokens can't evict them.
@@ -88,7 +88,7 @@ class _TokenCache:
 
 class Authorizers:
     def __init__(self, cluster: ClusterClient, *, remote: bool = False) -> None:
-        """`remote` is for another datacenter, whose changes nobody reports by calling `forget`."""
+        """`remote` is for another datacenter, where `forget` is not called after changes."""
         self.enabled: bool | None = None
         """Whether access control is on. None if no server has answered yet."""
         self.accepted = Accepted()

@@ -22,7 +22,7 @@ MAX_QUEUED = 65_536
 
 def memory_caller(token: str, host: str, accepted: Container[str]) -> Caller:
     """Return the shares of a memory quota that a request counts against. `host` is "" for this
-    host, whose programs are told apart by their tokens alone."""
+    host, whose programs differ only by their tokens."""
     party = (OF_TOKEN, token) if token in accepted else (UNAUTHENTICATED, "")
     return (party, (OF_HOST, host)) if host else (party,)
 
@@ -60,13 +60,9 @@ class TokenQuota:
         """Return whether the request would be refused, but might not be once its token is known."""
         if not token or self._authorizers.enabled is False or token in self._authorizers.accepted:
             return False
-        held = Held(self._places, self._caller(token))
-        try:
-            held.take(self._slots(token, size))
-        except BusyError:
-            return True
-        held.leave(held.count)
-        return False
+        if (held := self._try_take(self._caller(token), self._slots(token, size))) is not None:
+            held.leave(held.count)
+        return held is None
 
     async def authenticate(self, token: str, size: int) -> None:
         """Look the token up if necessary, so that the first request of a valid token does not fail
@@ -78,13 +74,15 @@ class TokenQuota:
         """Take slots, and wait until they are free. Callers take turns, and so do the lanes of a
         caller. The API that waits here must count the bytes of its requests. Raises: TimedOutError,
         BusyError."""
+        key, slots = (self._caller(token), lane), self._slots(token, size)
+        if not self._queues and (held := self._try_take(key[0], slots)) is not None:
+            return held
         granted: asyncio.Future[Held] = asyncio.get_running_loop().create_future()
-        key = self._caller(token), lane
         queue = self._queues.setdefault(key, OrderedDict())
         if len(queue) >= MAX_QUEUED:
             record_refusal(self._limit, f"{MAX_QUEUED} requests of one caller are waiting")
             raise BusyError("too many requests are waiting; try again later")
-        queue[granted] = self._slots(token, size)
+        queue[granted] = slots
         self._admit_waiting()
         if granted.done():
             return granted.result()
@@ -100,6 +98,14 @@ class TokenQuota:
                 record_refusal(self._limit, f"timed out behind {self._places.most} concurrent requests")
                 raise TimedOutError("deadline exceeded while waiting for earlier requests") from None
             raise
+
+    def _try_take(self, caller: Caller, slots: int) -> Held | None:
+        held = Held(self._places, caller)
+        try:
+            held.take(slots)
+        except BusyError:
+            return None
+        return held
 
     def _admit_waiting(self) -> None:
         """Grant free slots round-robin, until all queues are empty or over their share."""

@@ -49,7 +49,7 @@ StartTask = Callable[[Coroutine[None, None, None]], "asyncio.Task[None]"]
 LINGER_S, KEPT_S = 5.0, 600.0
 """How long a subscription is kept after its last use, and how long if it has answered `latest`."""
 MAX_UNUSED, _UNUSED_BYTES = 2_048, 16 * 1024
-"""Limit for subscriptions that nobody follows. A large one counts once for each `_UNUSED_BYTES`."""
+"""Limit for subscriptions without followers. A large one counts once for each `_UNUSED_BYTES`."""
 MAX_FOR_CALLERS = 12_288
 """Limit for the subscriptions that callers follow, together with their reads that wait at a server."""
 MAX_REMOTE = 1_792
@@ -132,7 +132,7 @@ class _Group(NamedTuple):
 
 
 class _Unused:
-    """The subscriptions that nobody follows, in groups by token. Eviction takes the oldest of the
+    """The subscriptions without followers, in groups by token. Eviction takes the oldest of the
     largest group, so a flood of invented names or tokens evicts only its own entries."""
 
     def __init__(self) -> None:
@@ -283,7 +283,7 @@ class Subscriptions:
                     self._keep(key, shared)
 
     def _keep(self, key: _Key, shared: _Shared) -> None:
-        """Keep a subscription that nobody follows, or count its new result."""
+        """Keep a subscription without followers, or count its new result."""
         view = shared.view
         if not shared.size or shared.sized is not view:
             shared.size, shared.sized = encoded_size((key, view)), view

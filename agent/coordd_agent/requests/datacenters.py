@@ -28,7 +28,7 @@ from coordd_agent.requests.routing import Requests
 _FRESH_S = 30.0
 _LOOK_S = 5.0
 MAX_LOOKUPS = 64
-"""Concurrent lookups of names that the agent does not know yet. Anybody can invent them."""
+"""Concurrent lookups of names that the agent does not know yet. Any client can invent them."""
 
 
 class Datacenter:

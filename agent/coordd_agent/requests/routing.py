@@ -135,7 +135,7 @@ class Requests:
         held, budget_s = await self._admit(body, token, budget_s)
         if isinstance(body, Read):
             shared = self._reads.join(body, token, budget_s)
-            shared.then(lambda reply: self._finish(held, token, reply))  # a read goes on if its caller is cancelled
+            shared.then(lambda reply: self._finish(held, token, reply))  # a read continues if its caller is cancelled
             return _unwrap(await shared.future())
         try:
             if isinstance(body, LocalBody):
@@ -282,7 +282,7 @@ class Requests:
         finally:
             if read is None:
                 self._waits.release(held)
-            else:  # a read goes on if its caller is cancelled
+            else:  # a read continues if its caller is cancelled
                 read.then(lambda _: self._waits.release(held))
 
     async def _is_of_another_cluster(self, index: Index, until: float) -> bool:

@@ -9,6 +9,7 @@ import pytest
 
 from coordd.messages.command import ServiceDefinition
 from coordd.messages.local import CheckSpec, RegisterService
+from coordd_agent.etcd.connection.stream import frame
 from coordd_agent.http.connection import server as server_module
 from coordd_agent.http.connection.incoming import Incoming
 from coordd_agent.http.connection.protocol import BodyMemory
@@ -17,6 +18,7 @@ from coordd_agent.limits import REFUSALS
 from coordd_agent.settings import HttpSettings
 from tests.agent.fakes import eventually
 from tests.agent.http.connection.test_connection import connect, request, serving, talk
+from tests.agent.limits.link import GREETING, PING
 from tests.agent.test_main import HOST, Agent, wait_for
 from tests.support.ports import own_ports
 
@@ -67,6 +69,22 @@ def test_unauthenticated_bodies_leave_memory_for_valid_tokens() -> None:
     assert fits("", "127.0.0.1", 1200)
     assert not fits("invented", "192.0.2.1", 100)
     assert fits("valid", "127.0.0.1", 300)
+
+
+def test_etcd_api_takes_250_connections_from_another_host(tmp_path: Path) -> None:
+    port, dns_port, nobodys_port = own_ports(3)
+    agent = Agent(tmp_path, dns_port, nobodys_port)
+    agent.first = "import coordd_agent.http.connection.server as server; server.other_host = str"
+    agent.config.write_text(f'{agent.config.read_text()}[etcd]\naddress = "{HOST}:{port}"\n')
+    with agent.running(), contextlib.ExitStack() as stack:
+        for _ in range(250):
+            client = stack.enter_context(socket.create_connection((HOST, port), timeout=60))
+            client.sendall(GREETING + frame(PING, 0, 0, b"12345678"))
+            received = b""
+            while b"12345678" not in received:
+                data = client.recv(1024)
+                assert data, "the agent has closed the connection"
+                received += data
 
 
 @pytest.mark.parametrize("api", ["http", "etcd"])
