@@ -89,3 +89,14 @@ def test_restored_session_check_is_critical_because_sessions_are_not_restored(tm
     world.done(c.CreateSession("s", "n", "job", node_checks=()))
     restore(world, *archive(world))
     assert statuses(world) == {"n/c": "critical", "n/unnamed": "passing"}
+
+
+def test_session_bound_to_two_failing_session_checks_ends_once() -> None:
+    world = at_level()
+    created = {}
+    for name in "ab":
+        add_check(world, name, name)
+        created[name] = world.done(c.CreateSession(name, "n", name, node_checks=())).index
+    world.done(c.CreateSession("bound", "n", node_checks=("a", "b")))
+    world.done(c.ExpireSessions(1, tuple(created.items())))
+    assert world.get(q.Sessions, q.ListSessions()).sessions == ()
