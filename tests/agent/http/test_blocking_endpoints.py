@@ -92,7 +92,7 @@ NOT_BLOCKING = {
     *("/metrics/servers", "/v1/snapshot", "/v1/status/leader", "/v1/status/peers"),
 }
 ONLY_SORTS = {"near"}
-"""As in Consul, new coordinates wake nobody who sorts by them: they change all the time."""
+"""As in Consul, new coordinates do not wake a sorted list: they change all the time."""
 
 
 def test_every_blocking_endpoint_and_parameter_has_a_target() -> None:
@@ -130,8 +130,8 @@ class Watched(Served):
 
     def block(self, responses: dict[str, Got]) -> None:
         for target, response in responses.items():
-            if target not in self.waiters and is_result(response):
-                blocking = f"{target}{'&' if '?' in target else '?'}index={response.index}"
+            if is_result(response) and (target not in self.waiters or self.waiters[target].done()):
+                blocking = f"{target}{'&' if '?' in target else '?'}index={response.index}&wait=10m"
                 self.waiters[target] = asyncio.create_task(self.get(blocking))
 
     async def stop(self, targets: Iterable[str]) -> None:
