@@ -17,8 +17,8 @@ from tests.server.test_gateway import Stage, staged
 from tests.server.words import write
 
 MIB = 1 << 20
-REQUESTS = 40
-"""Together they have 60 MB."""
+REQUESTS = 20
+"""Together they have 30 MB."""
 
 
 def large(number: int) -> ListServices:
@@ -58,7 +58,7 @@ def stage(desk: Desk) -> Iterator[Stage]:
     yield from staged(desk)
 
 
-@pytest.mark.parametrize(("query", "token"), [(large, "")])
+@pytest.mark.parametrize(("query", "token"), [(large, ""), (nested, ""), (nested, USER)])
 def test_answered_queries_are_not_retained(desk: Desk, query: Callable[[int], ListServices], token: str) -> None:
     assert retained_mib(lambda number: desk.ask(Read(query(number)), token=token)) < 8
     assert {code(body) for body in desk.told.to(desk.ask(Read(query(0)), token=token))} == {"ReadResult"}
@@ -74,7 +74,7 @@ def test_answered_queries_are_not_retained(desk: Desk, query: Callable[[int], Li
     ids=["subscription", "subscription with a nested key", "blocking read"],
 )
 def test_unauthenticated_watches_share_a_byte_quota(desk: Desk, body: Callable[[int], Body]) -> None:
-    assert retained_mib(lambda number: desk.ask(body(number), connection=connection(number))) < 24
+    assert retained_mib(lambda number: desk.ask(body(number), connection=connection(number))) < 20
     assert codes(desk, desk.ask(body(0), connection=b"last")) == ["busy"]
     assert "busy" not in codes(desk, desk.ask(body(0), token=USER))
     assert codes(desk, desk.ask(Subscribe(2, KvList("")), connection=b"small")) == ["View"]

@@ -174,3 +174,10 @@ def test_index_of_an_overlong_prefix_is_not_cached(world: World) -> None:
     for prefix in ("a", "a" * 3_000):
         world.ask(q.ReadTransaction((c.Step(look=c.Look("key", prefix, prefix=True)),)))
     assert list(world.machine._rows.prefix_indexes.known) == ["a"]
+
+
+def test_ranges_of_many_rules_count_against_the_budget(world: World) -> None:
+    token = authorizer_with({"key": {f"k{number}": "read" for number in range(200)}})
+    steps = (c.Step(look=c.Look("key", "", prefix=True)),) * 256
+    (error,) = world.get(q.Transacted, q.ReadTransaction(steps), token).errors
+    assert (error.step, error.code) == ((2 << 20) // (199 * 64), "invalid")

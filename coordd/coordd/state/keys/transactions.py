@@ -209,8 +209,10 @@ def _look(rows: Rows, number: int, look: c.Look, shown: _Shown) -> None:
 
 def _look_at_keys(rows: Rows, number: int, look: c.Look, shown: _Shown) -> None:
     if look.prefix:
+        ranges = list(_within(look.name, shown.readable))
+        shown.size += _ROW_BYTES * len(ranges[1:])  # each takes a statement, even if it is empty
         try:
-            found = views.rows_in(rows, _within(look.name, shown.readable), values=look.value)
+            found = views.rows_in(rows, ranges, values=look.value)
         except InvalidError as error:
             shown.over_budget = True
             raise Refused("invalid", error.text) from error
