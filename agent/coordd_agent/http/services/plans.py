@@ -24,13 +24,15 @@ from coordd_agent.requests.routing import Requests
 
 KEPT_S = 1.0
 MAX_PLANS = 1024
+MAX_BYTES, _SMALL_BYTES = 32 * 1024 * 1024, 16 * 1024
+"""Memory for kept replies that are not small. Callers can vary a request to get many copies of one."""
 
 
 class Plan:
     """How one read is answered. `show` turns the result, or the error instead of it, into the
     reply, and must depend on nothing else."""
 
-    __slots__ = ("_body", "_flight", "_last", "_requests", "_shared", "_show", "_shown", "_token")
+    __slots__ = ("_body", "_flight", "_last", "_requests", "_shared", "_show", "_shown", "_token", "on_reply")
 
     def __init__(
         self, requests: Requests, body: Read, token: str, show: Callable[[ReadResult | CoorddError], Reply]
@@ -45,6 +47,8 @@ class Plan:
         self._last: ReadResult | CoorddError | None = None
         self._shown: Reply | None = None
         """The reply that `_last` has given."""
+        self.on_reply: Callable[[Reply], None] = lambda reply: None
+        """Called with each new reply that the plan keeps."""
 
     def answer(self) -> Later[Reply]:
         """Return the reply that will come. Others may wait for it too. Raises: BusyError."""
@@ -57,6 +61,7 @@ class Plan:
     def _finish(self, shared: Later[Reply], found: ReadResult | CoorddError) -> None:
         if self._shown is None or found != self._last:
             self._last, self._shown = found, self._show(found)
+            self.on_reply(self._shown)
         shared.come(self._shown)
 
 
@@ -67,6 +72,7 @@ class Plans:
         self._plans: dict[Hashable, Plan] = {}
         self._written: dict[Hashable, tuple[ReadResult, Reply]] = {}
         self._slow: dict[Hashable, tuple[ReadResult, asyncio.Task[Reply]]] = {}
+        self._bytes = 0
         self.aside = Aside()
 
     def get(self, key: Hashable) -> Plan | None:
@@ -76,7 +82,26 @@ class Plans:
         """Keep a plan for a second. If there are too many plans, nothing happens."""
         if key not in self._plans and len(self._plans) < MAX_PLANS:
             self._plans[key] = plan
-            asyncio.get_running_loop().call_later(KEPT_S, self._plans.pop, key)
+            plan.on_reply = partial(self._count, key)
+            asyncio.get_running_loop().call_later(KEPT_S, self._plans.pop, key, None)
+
+    def _count(self, key: Hashable, reply: Reply) -> None:
+        if not self._reserve(reply):
+            self._plans.pop(key, None)
+
+    def _reserve(self, reply: Reply) -> bool:
+        """Count a reply's memory for as long as it can be kept. Return False if there is no room."""
+        size = len(reply.body) if isinstance(reply.body, bytes) else 0
+        if size <= _SMALL_BYTES:
+            return True
+        if self._bytes >= MAX_BYTES:
+            return False
+        self._bytes += size
+        asyncio.get_running_loop().call_later(KEPT_S, self._release, size)
+        return True
+
+    def _release(self, size: int) -> None:
+        self._bytes -= size
 
     async def written_aside(self, key: Hashable, found: ReadResult, write: Callable[[ReadResult], Reply]) -> Reply:
         """Return a reply as `written` does, but write it in a thread, because that takes long."""
@@ -97,7 +122,7 @@ class Plans:
         if known is not None and known[0] is found:
             return known[1]
         reply = write(found)
-        if known is not None or len(self._written) < MAX_PLANS:
+        if known is not None or (len(self._written) < MAX_PLANS and self._reserve(reply)):
             self._written[key] = found, reply
         if known is None:
             asyncio.get_running_loop().call_later(KEPT_S, self._written.pop, key, None)
