@@ -28,15 +28,15 @@ def main() -> int:
     parser.add_argument("--seconds", type=float, default=30, help="minimum duration")
     parser.add_argument("--seed", type=int, default=1)
     options = parser.parse_args()
-    folder = Path(tempfile.mkdtemp(prefix="coordd-guarantees-"))
+    directory = Path(tempfile.mkdtemp(prefix="coordd-guarantees-"))
     try:
         target = (
-            Etcd(folder, options.programs)
+            Etcd(directory, options.programs)
             if options.target == "etcd"
-            else Coordd(folder, options.programs or Path(sys.executable).parent)
+            else Coordd(directory, options.programs or Path(sys.executable).parent)
         )
     except LeftOutError as error:
-        shutil.rmtree(folder)
+        shutil.rmtree(directory)
         print(f"skipped: {error}")
         return LEFT_OUT
     history = History()
@@ -45,14 +45,14 @@ def main() -> int:
     # An aborted run has an incomplete change log, so its history cannot be checked.
     failures = {"run": errors} if errors else violations(history) | {"too little activity": shortfalls(history)}
     if not any(failures.values()):
-        shutil.rmtree(folder)
+        shutil.rmtree(directory)
         print(f"{options.target}, seed {options.seed}: all guarantees hold")
         return 0
     for name, messages in failures.items():
         if messages:
             print(f"FAILED {name} ({len(messages)})", *messages[:_EXAMPLES], sep="\n  ")
-    (folder / "history.json").write_bytes(msgspec.json.encode(history))
-    print(f"{options.target}, seed {options.seed}: the history and the logs are in {folder}")
+    (directory / "history.json").write_bytes(msgspec.json.encode(history))
+    print(f"{options.target}, seed {options.seed}: the history and the logs are in {directory}")
     return 1
 
 

@@ -24,15 +24,15 @@ _STATUS_TIMEOUT_S = 2.0
 class Process:
     """A program that can be killed and started again."""
 
-    def __init__(self, name: str, command: Sequence[object], folder: Path) -> None:
+    def __init__(self, name: str, command: Sequence[object], directory: Path) -> None:
         self.name = name
         self._command = [str(word) for word in command]
-        self._folder = folder
+        self._directory = directory
         self._daemon: Daemon | None = None
 
     def start(self) -> None:
-        log = self._folder / f"{self.name}.log"
-        self._daemon = Daemon.start(self.name, self._command, log, clean_environment(self._folder))
+        log = self._directory / f"{self.name}.log"
+        self._daemon = Daemon.start(self.name, self._command, log, clean_environment(self._directory))
 
     def kill(self) -> None:
         if self._daemon is not None:
@@ -77,19 +77,19 @@ class Target(ABC):
 class Coordd(Target):
     """Three servers and two agents."""
 
-    def __init__(self, folder: Path, programs: Path) -> None:
+    def __init__(self, directory: Path, programs: Path) -> None:
         """`programs` is the directory with `coordd` and `coordd-agent`."""
-        self._servers = [LocalServer(folder / f"s{number}", f"s{number}", _two_ports()) for number in range(3)]
+        self._servers = [LocalServer(directory / f"s{number}", f"s{number}", _two_ports()) for number in range(3)]
         entries = [server.entry for server in self._servers]
         for server in self._servers:
             server.configure("test", {"servers": entries, "bootstrap": server is self._servers[0]})
         self.addresses = [f"127.0.0.1:{port}" for port in own_ports(2)]
-        agents = [LocalAgent(folder / f"a{number}", f"a{number}", _two_ports()) for number in range(2)]
+        agents = [LocalAgent(directory / f"a{number}", f"a{number}", _two_ports()) for number in range(2)]
         for agent, address in zip(agents, self.addresses, strict=True):
             agent.configure(self._servers, {"etcd": {"address": address, "progress_s": 1}})
 
         def process(program: LocalProgram) -> Process:
-            return Process(program.name, [programs / program.command, "--config", program.config], folder)
+            return Process(program.name, [programs / program.command, "--config", program.config], directory)
 
         self.servers = [process(server) for server in self._servers]
         self.endpoints = [process(agent) for agent in agents]
@@ -105,7 +105,7 @@ class Etcd(Target):
     # etcd queues the two responses separately, so earlier progress may follow the creation.
     orders_creation_and_progress = False
 
-    def __init__(self, folder: Path, programs: Path | None) -> None:
+    def __init__(self, directory: Path, programs: Path | None) -> None:
         """`programs` is a directory with `etcd`, or None for Debian's. Raises: LeftOutError."""
         program = programs / "etcd" if programs else debian_program("etcd", ETCD_RELEASE, "etcd-server")
         self.addresses = [f"127.0.0.1:{port}" for port in own_ports(3)]
@@ -114,7 +114,7 @@ class Etcd(Target):
         for (name, peer), address in zip(peers.items(), self.addresses, strict=True):
             options = {
                 "name": name,
-                "data-dir": folder / name,
+                "data-dir": directory / name,
                 "listen-client-urls": f"http://{address}",
                 "advertise-client-urls": f"http://{address}",
                 "listen-peer-urls": peer,
@@ -123,7 +123,7 @@ class Etcd(Target):
                 "experimental-watch-progress-notify-interval": "1s",
             }
             command = [program, *(f"--{option}={value}" for option, value in options.items())]
-            self.servers.append(Process(name, command, folder))
+            self.servers.append(Process(name, command, directory))
 
     def _is_leader(self, index: int) -> bool:
         options = [("grpc.enable_http_proxy", 0)]

@@ -1,14 +1,20 @@
 """Reads changes of keys for watches. Those at the same position with the same token share one read,
-whose events are converted to etcd's messages only once."""
+whose events are converted to etcd's messages only once.
+
+Blocking reads have quotas, but etcd has no limit on watches. So a watch that gets no blocking read
+polls instead. All such watches share one rate, and their events are late but complete.
+"""
 
 import asyncio
+import time
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from coordd.client.homes import cluster_of
 from coordd.client.request_types import expect
-from coordd.messages.client import Read, ReadResult
+from coordd.errors import BusyError
+from coordd.messages.client import Read, ReadResult, ReplyBody
 from coordd.messages.keyspace import BEHIND_ALL, KvEvent, KvEvents, ListKvEvents
 from coordd.types import Index
 from coordd_agent.etcd.connection import wire
@@ -18,6 +24,9 @@ from coordd_agent.requests.routing import Requests
 
 KEPT_S, MOST_KEPT = 0.5, 16
 """How long a page with events is kept for later watches, and how many pages are kept."""
+POLLS_PER_S, MAX_POLLS = 500, 64
+"""The rate of all polls together, and how many may be in flight."""
+MIN_POLL_DELAY_S = 0.2
 _PUT, _DELETE = value_of("EventType", "PUT"), value_of("EventType", "DELETE")
 
 
@@ -46,6 +55,9 @@ class Pages:
         self._requests = requests
         self._asked: dict[tuple[Read, str], _SharedPage] = {}
         self._kept = 0
+        self._polls = 0
+        self._last_poll_at = 0.0
+        """The time of the last scheduled poll, by the monotonic clock."""
 
     @property
     def awaited(self) -> bool:
@@ -76,9 +88,26 @@ class Pages:
         await self._requests.ask(Read(now), token, budget_s)
 
     async def _ask(self, body: Read, token: str, budget_s: float) -> Page:
-        result = expect(await self._requests.wait_there(body, token, budget_s), ReadResult)
+        try:
+            reply = await self._requests.wait_there(body, token, budget_s)
+        except BusyError:
+            reply = await self._poll(body, token, budget_s)
+        result = expect(reply, ReadResult)
         found = expect(result.value, KvEvents)
         return Page(found, tuple(map(_event, found.events)), cluster_of(result.index))
+
+    async def _poll(self, body: Read, token: str, budget_s: float) -> ReplyBody:
+        """Read without blocking, after all polls that are already scheduled. Raises: CoorddError."""
+        now = time.monotonic()
+        self._last_poll_at = max(now + MIN_POLL_DELAY_S, self._last_poll_at + 1 / POLLS_PER_S)
+        await asyncio.sleep(self._last_poll_at - now)
+        if self._polls >= MAX_POLLS:
+            raise BusyError("too many watches poll at once")
+        self._polls += 1
+        try:
+            return await self._requests.ask(Read(body.query), token, budget_s)
+        finally:
+            self._polls -= 1
 
     def _answered(self, key: tuple[Read, str], page: "asyncio.Future[Page]") -> None:
         """Keep a page with events for a moment. One without events is dropped: a client that got it

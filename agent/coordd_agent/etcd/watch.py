@@ -37,7 +37,6 @@ from coordd.errors import (
 )
 from coordd.messages.client import Consistency, Read, ReadResult
 from coordd.messages.keyspace import BEHIND_ALL, GetHistory, HistoryInfo, KvEvents, ListKvEvents
-from coordd.places import OverShareError
 from coordd.types import Index
 from coordd_agent.etcd.caller import LEADER_TIMEOUT_S, REQUEST_S, Caller
 from coordd_agent.etcd.connection import wire
@@ -66,14 +65,14 @@ async def follow(caller: Caller, query: ListKvEvents, wait_ms: int = WAIT_MS) ->
     """Return every page of changes after the query's position. Empty pages come too, after
     `wait_ms` at most, to tell how far the cluster is. Changes of the leader and restarts of servers
     don't end this. Raises: CompactedError, also if the keys move to another cluster, whose
-    revisions are others; DeniedError, OverShareError."""
+    revisions are others; DeniedError."""
     index = max(1, query.revision)
     cluster: int | None = None
     cluster_id = ""
     while True:
         try:
             page = await caller.next_page(Read(query, index=index, wait_ms=wait_ms))
-        except (CompactedError, DeniedError, OverShareError):
+        except (CompactedError, DeniedError):
             raise
         except CoorddError:
             await asyncio.sleep(PAUSE_S)
@@ -192,8 +191,8 @@ class _Watch:
             events, waiting[:count] = waiting[:count], ()
             self.timeline.sent = max(self.timeline.sent, header.revision)
             await self._stream.enqueue(
-                _WithEvents(wire.WatchResponse(header=header, watch_id=self.number, fragment=goes_on), part)
-                for part, goes_on in (_parts(events) if self._request.fragment else ((events, False),))
+                _WithEvents(wire.WatchResponse(header=header, watch_id=self.number, fragment=more), part)
+                for part, more in (_parts(events) if self._request.fragment else ((events, False),))
             )
             self._progress_at = time.monotonic() + self._progress_s
             if header.revision == revision:
@@ -362,8 +361,6 @@ class _Stream:
             self.caller.allow_more()
             try:
                 return await request()
-            except OverShareError:
-                raise
             except (BusyError, NoLeaderError, NotLeaderError, TimedOutError):
                 await asyncio.sleep(PAUSE_S)
 

@@ -14,7 +14,7 @@ from coordd.messages.archive import ArchiveInfo, BeginRestore, FinishRestore
 from coordd.messages.client import Body, Read, ReadResult, ReplyBody, Servers, Written
 from coordd.messages.keyspace import KvEvent, KvEvents, KvOutcome, KvPair, ListKvEvents, PutDone
 from coordd.places import OverShareError
-from coordd_agent.etcd import kv
+from coordd_agent.etcd import kv, pages
 from coordd_agent.etcd.caller import Backend, Caller
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.connection.json_form import to_json
@@ -150,17 +150,42 @@ async def test_who_begins_in_the_future_is_told_nothing_older() -> None:
     watching.cancel()
 
 
-async def test_a_watch_beyond_the_share_of_its_token_is_told_so() -> None:
+@pytest.mark.parametrize("error", [BusyError, OverShareError])
+async def test_watch_polls_while_it_gets_no_blocking_read(
+    etcd: Etcd, error: type[BusyError], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def refuse(*arguments: Any) -> ReadResult:
+        raise error("too many reads")
+
+    monkeypatch.setattr(etcd.requests, "wait_there", refuse)
+    monkeypatch.setattr(pages, "MIN_POLL_DELAY_S", 0)
+    async with contextlib.aclosing(METHOD.run(Caller(etcd.cluster, ""), watch(key=b"a"))) as responses:
+        assert (await anext(responses)).created
+        for _ in range(2):
+            revision = (await etcd.call("Put", key=b"a")).header.revision
+            response = received(await asyncio.wait_for(anext(responses), 30))
+            assert [event.kv.mod_revision for event in response.events] == [revision]
+
+
+async def test_concurrent_polls_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+    answer = asyncio.Event()
+
     class Full(History):
         async def wait_there(self, body: Read, *rest: Any) -> ReadResult:
-            raise OverShareError("too many reads with this token")
+            raise BusyError("too many reads")
 
-    responses = METHOD.run(Caller(Backend(cast(Any, Full()), cast(Any, NoAuthorizers())), "t"), watch(key=b"a"))
-    assert (await asyncio.wait_for(anext(responses), 30)).created
-    ended = await asyncio.wait_for(anext(responses), 30)
-    assert ended.canceled
-    assert "too many reads" in ended.cancel_reason
-    await responses.aclose()
+        async def ask(self, body: Body, *rest: Any) -> Any:
+            await answer.wait()
+            return await super().ask(body)
+
+    monkeypatch.setattr(pages, "MIN_POLL_DELAY_S", 0)
+    monkeypatch.setattr(pages, "MAX_POLLS", 2)
+    shared = Pages(cast(Any, Full()))
+    polls = [asyncio.ensure_future(shared.next(Read(ListKvEvents(key), index=1, wait_ms=1), "t", 1)) for key in "abc"]
+    with pytest.raises(BusyError):
+        await asyncio.wait_for(polls.pop(), 30)
+    answer.set()
+    assert [page.found.revision for page in await asyncio.gather(*polls)] == [6, 6]
 
 
 async def test_a_server_that_is_behind_takes_nothing_of_a_revision_away() -> None:
@@ -193,7 +218,7 @@ async def test_a_watch_ends_when_another_cluster_answers() -> None:
     assert told[-1].compact_revision
 
 
-@pytest.mark.parametrize("error", [BusyError, NoLeaderError, NoAnswerError])
+@pytest.mark.parametrize("error", [BusyError, OverShareError, NoLeaderError, NoAnswerError])
 async def test_a_watch_that_finds_no_room_or_no_leader_begins_later(
     error: type[CoorddError], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -206,7 +231,7 @@ async def test_a_watch_that_finds_no_room_or_no_leader_begins_later(
         async def ask(self, body: Body, *rest: Any) -> Any:
             if isinstance(body, Read) and self.refused < 3:
                 self.refused += 1
-                raise error
+                raise error("refused")
             return await super().ask(body, *rest)
 
     cluster = Backend(cast(Any, Refusing()), cast(Any, NoAuthorizers()))
@@ -265,12 +290,12 @@ async def test_after_a_restore_a_revision_of_the_former_cluster_is_compacted(etc
 
 async def test_a_shared_page_is_not_for_a_token_that_was_revoked_since() -> None:
     history = History()
-    pages = Pages(cast(Any, history))
+    shared = Pages(cast(Any, history))
     body = Read(ListKvEvents("a", "z"), index=1, wait_ms=1000)
-    assert (await pages.next(body, "t", 1)).found is (await pages.next(body, "t", 1)).found
+    assert (await shared.next(body, "t", 1)).found is (await shared.next(body, "t", 1)).found
     history.revoked = True
     with pytest.raises(DeniedError):
-        await pages.next(body, "t", 1)
+        await shared.next(body, "t", 1)
 
 
 async def test_an_idle_watch_is_told_its_position_as_often_as_the_settings_say() -> None:
