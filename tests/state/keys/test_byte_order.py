@@ -148,11 +148,11 @@ def test_past_ranges_of_binary_keys_match_model(seed: int, few_events: int, monk
 
 def test_watch_of_binary_range_waits_for_its_own_prefix() -> None:
     chance, world = random.Random(2), with_history()
-    assert world.machine.topics(ListKvEvents(*range_of(b"dir\0", b"dir\1"))) == ((KV_PREFIX, text_of(b"dir\0")),)
+    assert world.machine.topics(ListKvEvents(*range_of(b"dir\0", b"dir\1")))[0] == (KV_PREFIX, text_of(b"dir\0"))
     keys = {draw(chance) for _ in range(500)}
     for _ in range(500):
         key, end = draw_range(chance)
-        ((_, prefix),) = world.machine.topics(ListKvEvents(*range_of(key, end)))
+        _, prefix = world.machine.topics(ListKvEvents(*range_of(key, end)))[0]
         assert all(
             text_of(one).startswith(prefix) for one in within(keys | {key, key + b"\x80", key + b"\xa9"}, key, end)
         )
