@@ -122,5 +122,5 @@ def test_waiting_has_an_end() -> None:
 def test_a_command_is_killed_before_what_it_has_started_is_looked_for() -> None:
     """On a busy host the look may take longer than the lock is held."""
     command = subprocess.Popen(["sleep", "60"])
-    guarded.Watch(command.pid, -1, guarded.ControlGroup(os.getpid()))._kill()
+    guarded.Watch(command.pid, guarded.ControlGroup(os.getpid()))._kill()
     assert command.wait(60) == -signal.SIGKILL

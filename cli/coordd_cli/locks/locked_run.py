@@ -2,12 +2,13 @@
 
 import contextlib
 import os
+import resource
 import signal
 import threading
 import time
 from collections.abc import Iterator, Mapping
 from types import FrameType
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NoReturn
 
 import typer
 
@@ -15,8 +16,10 @@ from coordd.client.with_threads.once import done_turns, mark_done
 from coordd.errors import CoorddError, LockLostError
 from coordd.messages.query import ListLocks, ListSessions, LockInfo, Locks, Sessions
 from coordd.pause import Pause
+from coordd.processes.guarded import ENDING, not_ignored
 from coordd_cli.call import Call
 from coordd_cli.documents import described_session, described_user, where_places_are
+from coordd_cli.locks.supervisor import Supervisor
 from coordd_cli.signals import handled
 
 if TYPE_CHECKING:
@@ -27,10 +30,16 @@ LONGEST_GRACE_SECONDS = 2.0
 """The time between SIGTERM and SIGKILL is `GRACE_SHARE` of the TTL, but not longer than this. It
 ends before somebody else can get the lock."""
 _LEAST_RELEASE_SECONDS = 0.5
-_ENDING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _SILENT_SECONDS = 2.0
 _LONGEST_SILENCE_SECONDS = 60.0
 """The queue is looked at after `_SILENT_SECONDS`, and then after pauses that double up to this."""
+
+
+class _Interrupted(BaseException):
+    """A signal has ended the wait for the lock, or the command."""
+
+    def __init__(self, number: int) -> None:
+        self.number = number
 
 
 def run_locked(
@@ -38,25 +47,39 @@ def run_locked(
 ) -> int:
     """Wait for the lock, run the command, release the lock, and return the command's exit code.
     `environment` is added to this process's own. `once` is the `turn` of `run_once`. Raises:
-    LockLostError if the command was ended because the lock was lost, or could soon have been."""
-    from coordd_cli.locks.supervisor import Supervisor
+    LockLostError if the command was ended because the lock was lost, or could soon have been.
 
-    with handled(_ENDING, _end_wait), _explained(call, held):
-        held.acquire()
+    If a signal to this process ends the wait or kills the command, this process dies of the same
+    signal once the lock is released. systemd counts that as a clean stop, and a shell leaves its loop.
+    """
+    supervisor = Supervisor(arguments, {**os.environ, **environment}, min(GRACE_SHARE * ttl, LONGEST_GRACE_SECONDS))
+    with handled(not_ignored(ENDING), _end_wait):
+        try:
+            with supervisor:
+                with _explained(call, held):
+                    held.acquire()
+                return _run_and_release(call, held, supervisor, once)
+        except _Interrupted as interrupt:
+            _ignore_interrupts()
+            call.close()
+            _die_of(interrupt.number)
+
+
+def _run_and_release(call: Call, held: "Lock", supervisor: Supervisor, once: str) -> int:
     survivors = why = ""
     try:
         done = done_turns(call.link.client, held.name) if once else ()
         if once in done:
             call.render.note(f"{held.name}: {once} has been done")
             return 0
-        own = {**os.environ, **environment}
-        if held.is_fenced:
-            own["COORD_LOCK_TOKEN"] = str(held.token)
-        grace = min(GRACE_SHARE * ttl, LONGEST_GRACE_SECONDS)
-        outcome = Supervisor(lambda: held.left, grace).run(arguments, own)
+        outcome = supervisor.run(lambda: held.left, f"COORD_LOCK_TOKEN={held.token}" if held.is_fenced else "")
         survivors = outcome.survivors
         if once and not (outcome.status or outcome.lock_lost or survivors):
-            mark_done(call.link.client, held, done, once)
+            if outcome.interrupts:
+                name = signal.Signals(min(outcome.interrupts)).name
+                call.render.note(f"{held.name}: {once} is not marked as done: the command was interrupted by {name}")
+            else:
+                mark_done(call.link.client, held, done, once)
     finally:
         if not survivors:
             why = held.why_at_risk  # the command ends a moment before the lock is lost
@@ -67,6 +90,8 @@ def run_locked(
         )
     if outcome.lock_lost:
         raise LockLostError(f"lock {held.name!r} was lost or could soon have been, so the command was ended: {why}")
+    if outcome.status - 128 in outcome.interrupts:
+        raise _Interrupted(outcome.status - 128)
     return outcome.status
 
 
@@ -124,6 +149,17 @@ def _holder(call: Call, lock: LockInfo) -> str:
 
 def _end_wait(number: int, frame: FrameType | None) -> None:
     """Leave the queue and end. Further signals are ignored, so that they can't interrupt it."""
-    for other in _ENDING:
-        signal.signal(other, signal.SIG_IGN)
-    raise typer.Exit(128 + number)
+    _ignore_interrupts()
+    raise _Interrupted(number)
+
+
+def _ignore_interrupts() -> None:
+    for number in ENDING:
+        signal.signal(number, signal.SIG_IGN)
+
+
+def _die_of(number: int) -> NoReturn:
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # SIGQUIT was meant for the command
+    signal.signal(number, signal.SIG_DFL)
+    signal.raise_signal(number)
+    raise typer.Exit(128 + number)  # the signal is blocked

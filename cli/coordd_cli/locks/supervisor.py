@@ -1,48 +1,40 @@
-"""Run a command, and end it before its lock can be somebody else's.
+"""coordctl's side of a command under a lock: start the guard, and keep extending its deadline.
 
-The supervisor is told how long the lock is certainly still held. With a grace time of 2 seconds:
+    coordctl          renews the lock          ┐ in the process group that the shell
+    ├─ witness.py     observes group signals   ┘ has made for the job
+    └─ guarded.py     enforces the deadline      in a session of its own
+       └─ COMMAND                                in coordctl's process group
 
-1. While the lock is renewed, the remaining time stays above 2 seconds.
-2. The network fails. When 2 seconds are left, the command gets SIGTERM.
-3. When nothing is left, the command gets SIGKILL. No server grants the lock to anybody else before.
-
-The command may start other processes, which must end too. So guarded.py runs beside the command,
-and ends only when all of them have ended. If coordctl itself is killed, guarded.py ends them all,
-in the same two steps.
-
-The command has a process group of its own. Signals that coordctl gets are passed on to that group.
-If coordctl is in the foreground of a terminal, the group takes its place there.
+The shell and the terminal therefore treat the command as they do under flock(1). `guarded.py` has
+the contract and the protocol. Both helpers start before the wait for the lock, because an upgrade may
+replace their files, or Python itself, during the wait.
 
 All of this works only on the main thread, where signals arrive.
 """
 
 import contextlib
+import math
 import os
-import select
 import signal
 import subprocess
 import sys
+import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from types import FrameType
+from typing import Self
 
-from coordd.processes.children import GUARD
-from coordd.processes.guarded import KILL, TERMINATE, adopt_orphans, end_orphans
+from coordd.errors import CoorddError
+from coordd.processes import guarded
+from coordd.processes.children import GUARD, READY_SECONDS, how_ended
 from coordd_cli.signals import handled
 
-FORWARDED = (
-    signal.SIGINT,
-    signal.SIGTERM,
-    signal.SIGHUP,
-    signal.SIGQUIT,
-    signal.SIGUSR1,
-    signal.SIGUSR2,
-    signal.SIGWINCH,
-    signal.SIGCONT,
-)
-
+_PYTHON = (sys.executable, "-I", "-S")
+_WITNESS = Path(__file__).with_name("witness.py")
 _LONGEST_LOOK_AWAY = 0.25
 """Longest time between two looks at the remaining time, which can shrink at any moment."""
+_DEADLINE_PRECISION = 0.001
 
 
 @dataclass(frozen=True)
@@ -54,130 +46,155 @@ class Outcome:
     lock_lost: bool
     survivors: str
     """Processes that could not be ended, for a message."""
+    interrupts: frozenset[int]
+    """The signals of `guarded.ENDING` that coordctl received while the command ran."""
 
 
 class Supervisor:
-    """Runs one command under one lock. `run` may be called once."""
+    """Runs one command under one lock. Enter it before waiting for the lock, then call `run` once."""
 
-    def __init__(self, remaining: Callable[[], float], grace: float) -> None:
-        self._remaining = remaining
+    def __init__(self, arguments: Sequence[str], environment: Mapping[str, str], grace: float) -> None:
+        self._arguments = arguments
+        self._environment = environment
         self._grace = grace
-        self._asked_to_end = False
-        self._killed = False
+        self._forwarded = guarded.not_ignored(guarded.FORWARDED)
+        self._reported: dict[str, str] = {}
+        self._interrupts: set[int] = set()
 
-    def run(self, arguments: Sequence[str], environment: Mapping[str, str]) -> Outcome:
-        adopt_orphans()
-        reading, writing = os.pipe()
-        with _signals() as arrivals, open(reading, encoding="utf-8", errors="replace") as report:
-            watch = ["watch", str(os.getpid()), str(writing), str(self._grace)]
+    def __enter__(self) -> Self:
+        guarded.adopt_orphans()
+        signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # exit codes are discarded while it is ignored
+        with contextlib.ExitStack() as cleanup:
+            self._start_helpers(cleanup)
+            self._wait_for_report()
+            self._cleanup = cleanup.pop_all()
+        return self
+
+    def _start_helpers(self, cleanup: contextlib.ExitStack) -> None:
+        with contextlib.ExitStack() as starting:
+            mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+            starting.callback(signal.pthread_sigmask, signal.SIG_SETMASK, mask)
+            (orders, self._orders), (reading, reports), (signals, self._to_witness) = os.pipe(), os.pipe(), os.pipe()
+            self._reports = guarded.LineReader(reading)
+            for descriptor in (orders, reports, signals):
+                starting.callback(os.close, descriptor)
+            for descriptor in (self._orders, reading, self._to_witness):
+                os.set_blocking(descriptor, False)
+            options = [str(orders), str(reports), str(self._grace), " ".join(str(int(number)) for number in mask)]
+            self._guard = subprocess.Popen(
+                [*_PYTHON, GUARD, "guard", *options, *self._arguments],
+                env=self._environment,
+                pass_fds=[orders, reports, *_inherited_descriptors()],
+            )
+            cleanup.callback(self._stop_guard)
+            self._witness = subprocess.Popen(
+                [*_PYTHON, _WITNESS, *(str(int(number)) for number in self._forwarded)],
+                stdin=signals,
+                stdout=self._orders,
+            )
+            cleanup.callback(self._stop_witness)
+
+    def __exit__(self, *exception: object) -> None:
+        self._cleanup.close()
+
+    def run(self, remaining: Callable[[], float], variable: str = "") -> Outcome:
+        """Run the command until it and all its descendants have exited. `remaining` returns the
+        seconds for which the lock is certain to be held, and `variable` is NAME=VALUE.
+
+        A signal runs the caller's handler until the command's process exists. From then on until the
+        supervisor is closed, it does not interrupt the caller.
+        """
+        try:
+            self._fork(variable)
+            signals = self._cleanup.enter_context(_signals(self._forwarded))
+            self._supervise(remaining, signals)
+        except BaseException:  # the caller is about to release the lock
+            self._guard.kill()
+            raise
+        finally:
+            if (status := self._guard.wait()) < 0:
+                self._stop_witness()
+                guarded.end_orphans(self._guard.pid)
+        self._forward(signals)
+        return Outcome(
+            status if status >= 0 else 128 - status,
+            "expired" in self._reported,
+            self._reported.get("survivors", ""),
+            frozenset(self._interrupts),
+        )
+
+    def _fork(self, variable: str) -> None:
+        guarded.write_line(self._orders, "fork", variable)
+        for helper in (self._guard, self._witness):
+            helper.send_signal(signal.SIGCONT)
+        self._wait_for_report()
+
+    def _wait_for_report(self) -> None:
+        guarded.wait_readable([self._reports.descriptor], READY_SECONDS)
+        if not self._reports.read():
+            reason = f"has exited ({how_ended(self._guard.wait())})" if self._reports.at_eof else "does not respond"
+            raise CoorddError(f"can't run {self._arguments[0]}: its guard process {reason}")
+
+    def _supervise(self, remaining: Callable[[], float], signals: int) -> None:
+        sent = -math.inf
+        while not self._reports.at_eof:
+            # The clock is read first, so that a stop between the two calls can't extend the deadline.
+            checked_at, left = guarded.now(), remaining()
+            deadline = checked_at + left
+            if abs(deadline - sent) > _DEADLINE_PRECISION and guarded.write_line(self._orders, "deadline", deadline):
+                sent = deadline
+            if left <= self._grace:
+                self._guard.send_signal(signal.SIGCONT)  # its timer is late for a lock that was revoked
+            # A renewal must reach the guard well before the grace period begins.
+            timeout = min(max((left - self._grace) / 4, 0.01), _LONGEST_LOOK_AWAY)
+            guarded.wait_readable([signals, self._reports.descriptor], timeout)
+            self._forward(signals)
+            for word, rest in self._reports.read():
+                self._reported[word] = rest
+                if word == "remaining":  # on a thread, because a pager or Ctrl-S can block standard error
+                    threading.Thread(target=guarded.print_remaining, args=(rest,), daemon=True).start()
+
+    def _forward(self, signals: int) -> None:
+        for number in self._forwarded.intersection(guarded.read_signals(signals)):
+            if number in guarded.ENDING:
+                self._interrupts.add(number)
             try:
-                guard = subprocess.Popen(
-                    [sys.executable, "-I", "-S", str(GUARD), *watch, *arguments],
-                    env=dict(environment),
-                    process_group=0,
-                    pass_fds=[writing],
-                )
-            finally:
-                os.close(writing)
-            try:
-                with _foreground(guard.pid):
-                    status = self._wait(guard, arrivals)
-            finally:
-                if guard.poll() is None:
-                    _order(guard.pid, KILL)
-                    guard.wait()
-            if status < 0:
-                end_orphans(guard.pid)
-            return Outcome(status if status >= 0 else 128 - status, self._asked_to_end, report.read())
+                os.write(self._to_witness, bytes([number]))
+            except (BlockingIOError, BrokenPipeError):
+                guarded.write_line(self._orders, "signal", int(number))
 
-    def _wait(self, child: "subprocess.Popen[bytes]", arrivals: int) -> int:
-        while (status := child.poll()) is None:
-            left = self._remaining()
-            self._end_in_time(child.pid, left)
-            until_next = left if self._asked_to_end else left - self._grace
-            pause = _LONGEST_LOOK_AWAY if self._killed else min(max(until_next, 0.001), _LONGEST_LOOK_AWAY)
-            if select.select([arrivals], [], [], pause)[0]:
-                for number in os.read(arrivals, 256):
-                    if number in FORWARDED:
-                        _signal_group(child.pid, number)
-            if _suspended(child.pid):
-                # Let it continue after Ctrl-Z. The shell could not resume it, because the group in the foreground is
-                # not that of the shell's own child, and a stopped command would hold the lock for nothing.
-                _signal_group(child.pid, signal.SIGCONT)
-        return status
+    def _stop_witness(self) -> None:
+        self._witness.kill()
+        self._witness.wait()
 
-    def _end_in_time(self, guard: int, left: float) -> None:
-        if left <= self._grace and not self._asked_to_end:
-            self._asked_to_end = True
-            _order(guard, TERMINATE)
-        if left <= 0 and not self._killed:
-            self._killed = True
-            _order(guard, KILL)
+    def _stop_guard(self) -> None:
+        self._guard.kill()
+        self._guard.wait()
+        for descriptor in (self._orders, self._reports.descriptor, self._to_witness):
+            os.close(descriptor)
 
 
-def _suspended(child: int) -> bool:
-    """Return whether Ctrl-Z has stopped the process, and not SIGSTOP, which somebody wanted."""
-    try:
-        stopped = os.waitid(os.P_PID, child, os.WSTOPPED | os.WNOHANG)
-    except ChildProcessError:  # it has ended, which `poll` reports
-        return False
-    return stopped is not None and stopped.si_status == signal.SIGTSTP
-
-
-def _order(guard: int, number: int) -> None:
-    """Send a signal to guarded.py, which may have been stopped with the command."""
-    with contextlib.suppress(ProcessLookupError):
-        os.kill(guard, number)
-        os.kill(guard, signal.SIGCONT)
-
-
-def _signal_group(group: int, number: int) -> None:
-    # The group has ended, or its processes belong to another user by now.
-    with contextlib.suppress(ProcessLookupError, PermissionError):
-        os.killpg(group, number)
+def _inherited_descriptors() -> Iterator[int]:
+    """Yield the descriptors that the caller of coordctl passed. Python's own are not inheritable."""
+    for descriptor in map(int, os.listdir("/proc/self/fd")):
+        with contextlib.suppress(OSError):  # the listing's own descriptor is closed by now
+            if descriptor > 2 and os.get_inheritable(descriptor):
+                yield descriptor
 
 
 @contextlib.contextmanager
-def _signals() -> Iterator[int]:
+def _signals(numbers: set[int]) -> Iterator[int]:
     """Return a descriptor with the numbers of arriving signals, which have no other effect."""
     reading, writing = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+    earlier = signal.set_wakeup_fd(writing, warn_on_full_buffer=False)
     try:
-        with handled((*FORWARDED, signal.SIGCHLD), _note):
-            earlier = signal.set_wakeup_fd(writing, warn_on_full_buffer=False)
-            try:
-                yield reading
-            finally:
-                signal.set_wakeup_fd(earlier)
+        with handled(numbers, _note):
+            yield reading
     finally:
+        signal.set_wakeup_fd(earlier)
         os.close(reading)
         os.close(writing)
 
 
 def _note(number: int, frame: FrameType | None) -> None:
     """Do nothing. The number is in the pipe already."""
-
-
-@contextlib.contextmanager
-def _foreground(group: int) -> Iterator[None]:
-    """Put the group into the terminal's foreground, if this process is there. A group in the
-    background is stopped when it reads from the terminal."""
-    own = os.getpgrp()
-    try:
-        terminal = sys.stdin.fileno()
-        ours = os.isatty(terminal) and os.tcgetpgrp(terminal) == own
-    except (OSError, ValueError):
-        ours, terminal = False, -1
-    if not ours:
-        yield
-        return
-    # A process in the background that sets the foreground group is stopped by SIGTTOU, unless it ignores that.
-    earlier = signal.signal(signal.SIGTTOU, signal.SIG_IGN)
-    try:
-        with contextlib.suppress(OSError):
-            os.tcsetpgrp(terminal, group)
-            _signal_group(group, signal.SIGCONT)
-        yield
-    finally:
-        with contextlib.suppress(OSError):
-            os.tcsetpgrp(terminal, own)
-        signal.signal(signal.SIGTTOU, earlier)

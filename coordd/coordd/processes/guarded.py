@@ -1,17 +1,45 @@
-"""Runs a command that must not outlive the process that has asked for it, such as `coordctl lock`. This
-file is run as a script, by its path, and imports nothing of the project.
+"""The guard: a process that keeps a command from running past the deadline of its lock.
 
+This file is run as a script, by its path, and imports nothing from the project.
+
+    python guarded.py guard ORDERS REPORTS GRACE MASK COMMAND [ARGUMENT…]
     python guarded.py become PARENT COMMAND [ARGUMENT…]
     python guarded.py watch PARENT REPORT GRACE COMMAND [ARGUMENT…]
 
-- `become` turns into the command. The kernel kills it when PARENT ends.
-- `watch` stays beside the command, as the leader of its process group, until the command and all
-  that it has started have ended (see `Watch`). Its exit code is that of the command, or 128 + number
-  for a signal. When PARENT ends, they all get SIGTERM, and SIGKILL after GRACE seconds.
+The contract of `guard`, where the *job* is the command with all its descendants:
 
-A process must ask for the kernel's death signal itself, and a program with threads may call nothing
-between fork and exec. So this small script does it in between. The exit code is 127 if there is no
-such command and 126 if it can't be run, as in a shell.
+1. The job gets SIGTERM when GRACE seconds remain until the deadline, and SIGKILL at the deadline,
+   even if it is stopped. Only the parent can extend the deadline, so a parent that is stopped or
+   frozen needs to do nothing. If the parent exits, at most GRACE seconds remain.
+2. Nothing that happens to the job's terminal or process group delays the guard. It has a session of
+   its own, never blocks on I/O, and a kernel timer continues it if it was stopped.
+3. The command runs as if the parent had started it: in the parent's process group and session, with
+   the parent's descriptors and ignored signals, and with the signals in MASK blocked.
+4. A signal to the parent reaches the command once (see `SignalFilter`). After SIGHUP, SIGINT,
+   SIGQUIT or SIGTERM, processes that outlive the command get SIGTERM.
+5. The guard exits after the whole job has, or reports the processes that it can't kill. Its exit
+   code is the command's, 128 + number for a signal, 127 if the command does not exist, and 126 if it
+   can't be run.
+6. If the guard is killed, the kernel kills the command, and the parent kills the rest of the job.
+
+The parent starts the guard with all signals blocked. ORDERS and REPORTS are pipes that carry lines:
+
+    order   ready               the witness (`coordd_cli/locks/witness.py`) is running
+    report  ready               so is the guard, and neither needs its file any more
+    order   fork [NAME=VALUE]   create the command's process, with this variable
+    report  forked              the process exists, and waits for the first deadline
+    order   deadline SECONDS    the lock is held until this value of CLOCK_BOOTTIME
+    order   signal NUMBER       the parent has received a signal
+    order   group NUMBER        the parent's process group has received a signal
+    report  expired             the job is being terminated because of the deadline
+    report  remaining NAMES     the command has exited, but these processes still run
+    report  survivors NAMES     these processes can't be killed
+
+`become` executes the command, which the kernel kills when PARENT exits. A process must request that
+itself, and a parent with threads can't run code between fork and exec.
+
+`watch` serves older versions of coordctl (see `LegacyWatch`). They run this file only once they get
+their lock, possibly after an upgrade, so its path and the arguments of `watch` must not change.
 
 If the host allows it, the command gets a control group of its own. The kernel can then end all of its
 processes at once, even those of other users, as in `coordctl lock NAME -- sudo job`.
@@ -19,27 +47,34 @@ processes at once, even those of other users, as in `coordctl lock NAME -- sudo 
 
 import contextlib
 import ctypes
+import errno
+import math
 import os
+import select
 import signal
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 
 PR_SET_PDEATHSIG = 1
 PR_SET_CHILD_SUBREAPER = 36
+TIMER_ABSTIME = 1
 ORPHANED = signal.SIGRTMAX - 2
 TERMINATE = signal.SIGRTMAX - 1
 KILL = signal.SIGRTMAX
-"""Signals that nobody else uses: the parent has ended, end all by SIGTERM, and by SIGKILL."""
+"""The signals of `LegacyWatch`: the parent has exited, send SIGTERM to the job, send SIGKILL."""
 ENDING = {signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM}
-FOR_THE_COMMAND = {*ENDING, signal.SIGUSR1, signal.SIGUSR2, signal.SIGALRM, signal.SIGWINCH}
-"""Signals to the process group that are meant for the command, and not for this process."""
-HANDLED = {*FOR_THE_COMMAND, signal.SIGCHLD, ORPHANED, TERMINATE, KILL}
-SENT_BY_KERNEL = 0x80
-"""`si_code` of a signal from the terminal. Such a signal also reaches processes of other users."""
+FORWARDED = {*ENDING, signal.SIGUSR1, signal.SIGUSR2, signal.SIGWINCH}
+"""Signals to the parent that are meant for the command."""
 MOST_LOOKS = 20
 KILL_SECONDS = 5.0
 """How long a killed process may take to end. It may hang in a system call to a dead disk."""
+FORWARD_DELAY_SECONDS = 0.25
+"""How long a sender may take to get from the parent to the other processes that it signals."""
+_COPY_TTL_SECONDS = 5.0
+"""How long a busy parent may take to report a signal that other processes received as well."""
+_REMAINING_DELAY_SECONDS = 0.5
+"""Processes that outlive the command are reported after this time. A signal may be on its way."""
 _LONGEST_LOOK_AWAY = 0.25
 """Longest time between two looks at the clock, which a wait does not follow while the host is
 suspended."""
@@ -77,6 +112,8 @@ def become(command: list[str]) -> None:
     try:
         os.execvp(command[0], command)  # noqa: S606 - no shell is wanted
     except OSError as error:
+        if error.errno == errno.ENOEXEC:  # a script without a #! line, which execvp(3) passes to the shell
+            become(["/bin/sh", "-c", 'exec "$@"', "sh", *command])
         hint = "; for a line of the shell: -- sh -c 'LINE'" if " " in command[0] else ""
         sys.stderr.write(f"coordctl: can't run {command[0]}: {error.strerror}{hint}\n")
         sys.stderr.flush()
@@ -163,38 +200,155 @@ def own_control_group() -> str:
     raise ValueError("no control groups are mounted")
 
 
+class WakeupTimer:
+    """A kernel timer that sends SIGCONT to this process, which works even while the process is
+    stopped. If the host has no timer to spare, `set` does nothing."""
+
+    def __init__(self) -> None:
+        self._libc = ctypes.CDLL(None)
+        if not hasattr(self._libc, "timer_create"):  # before glibc 2.34
+            self._libc = ctypes.CDLL("librt.so.1")
+        # struct sigevent has 64 bytes: a pointer, the signal, and the method, where 0 is SIGEV_SIGNAL.
+        event = (ctypes.c_int * 16)()
+        event[ctypes.sizeof(ctypes.c_void_p) // ctypes.sizeof(ctypes.c_int)] = signal.SIGCONT
+        self._timer = ctypes.c_void_p()
+        self._exists = self._libc.timer_create(time.CLOCK_BOOTTIME, event, ctypes.byref(self._timer)) == 0
+
+    def set(self, at: float) -> None:
+        """Fire at this value of `now`, and every 20 ms after it."""
+        if self._exists:
+            seconds, fraction = divmod(max(at, 1.0), 1)  # 0 would disarm the timer
+            times = (ctypes.c_long * 4)(0, 20_000_000, int(seconds), int(fraction * 1e9))
+            self._libc.timer_settime(self._timer, TIMER_ABSTIME, times, None)
+
+
+class LineReader:
+    """Reads lines of the form `WORD REST` from a pipe without blocking."""
+
+    def __init__(self, descriptor: int) -> None:
+        os.set_blocking(descriptor, False)
+        self.descriptor = descriptor
+        self.at_eof = False
+        self._partial = b""
+
+    def read(self) -> list[tuple[str, str]]:
+        try:
+            data = os.read(self.descriptor, 1 << 16)
+        except BlockingIOError:
+            return []
+        self.at_eof = not data
+        *lines, self._partial = (self._partial + data).split(b"\n")
+        return [line.decode(errors="replace").partition(" ")[::2] for line in lines]
+
+
+def write_line(descriptor: int, word: str, rest: object = "") -> bool:
+    """Write a line to a non-blocking pipe. Return False if the pipe is full or has no reader."""
+    try:
+        os.write(descriptor, f"{word} {rest}\n".encode(errors="replace"))
+    except (BlockingIOError, BrokenPipeError):
+        return False
+    return True
+
+
+def wait_readable(descriptors: Iterable[int], timeout: float | None = None) -> None:
+    poller = select.poll()  # `select` rejects descriptors above 1023
+    for descriptor in descriptors:
+        poller.register(descriptor, select.POLLIN)
+    poller.poll(None if timeout is None else timeout * 1000)
+
+
+def not_ignored(numbers: Iterable[int]) -> set[int]:
+    """Return the signals that this process does not ignore. `nohup`, for example, ignores SIGHUP."""
+    return {number for number in numbers if signal.getsignal(number) != signal.SIG_IGN}
+
+
+def catch_signals(numbers: set[int]) -> int:
+    """Unblock these signals, and return a non-blocking pipe that gets one byte for each arrival."""
+    reading, writing = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+    signal.set_wakeup_fd(writing, warn_on_full_buffer=False)
+    for number in numbers:
+        signal.signal(number, lambda number, frame: None)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, numbers)
+    return reading
+
+
+def read_signals(pipe: int) -> bytes:
+    try:
+        return os.read(pipe, 1 << 16)
+    except BlockingIOError:
+        return b""
+
+
+class SignalFilter:
+    """Decides how far a signal to the parent has spread, so that no process gets it twice.
+
+    A signal does not say who else received it. That follows from the copies that others report:
+
+        sender                  copy seen by                        scope
+        kill PID                nobody                              PARENT
+        Ctrl-C, kill %1         the witness, in the parent's group  GROUP
+        systemd, pkill -f JOB   the guard, outside of that group    ALL
+
+    A copy may arrive after the parent's report, so each decision is delayed.
+    """
+
+    PARENT, GROUP, ALL = range(3)
+
+    def __init__(self) -> None:
+        self._due: dict[int, float] = {}
+        self._copies: dict[tuple[int, int], tuple[float, float]] = {}
+        """For each signal and scope, when the last copy arrived and until when it matches a report."""
+
+    @property
+    def next_at(self) -> float:
+        return min(self._due.values(), default=math.inf)
+
+    def add_report(self, number: int, at: float) -> None:
+        self._due.setdefault(number, at + FORWARD_DELAY_SECONDS)
+
+    def add_copy(self, number: int, scope: int, at: float) -> None:
+        self._copies[number, scope] = at, at + _COPY_TTL_SECONDS
+
+    def pop_due(self, at: float) -> Iterator[tuple[int, int]]:
+        """Yield the number and the scope of each reported signal whose delay is over."""
+        for number in [number for number, due in self._due.items() if due <= at]:
+            reported_at = self._due.pop(number) - FORWARD_DELAY_SECONDS
+            widest = self.PARENT
+            for scope in (self.GROUP, self.ALL):
+                arrived_at, expires_at = self._copies.get((number, scope), (0.0, -math.inf))
+                if reported_at <= expires_at:
+                    widest = scope
+                    # The copy is used up, unless it belongs to a repetition that is not reported yet.
+                    self._copies[number, scope] = arrived_at, arrived_at + FORWARD_DELAY_SECONDS
+            yield number, widest
+
+
 class Watch:
-    """Waits until the command and all its descendants have ended.
+    """Waits until the job has exited, and enforces its deadline. Subclasses talk to the parent.
 
     Descendants may have left the process group. So this process adopts them when their parents end:
     it has no children only when nothing is left.
 
-    What the command leaves behind is waited for. If the command was asked to end, or the parent
-    orders it, the rest is ended too. Processes of other users can only be ended through `group`. If
-    that fails, the watch writes their names to the pipe `report` and ends without them.
-
-    If the parent ends, the command has `grace` seconds to clean up. The parent orders the end when
-    the lock is held for no longer than that, so nobody else can have the lock before.
+    Processes that outlive the command are waited for, or terminated if the command was interrupted.
+    Processes of other users can only be killed through `group`. If that fails, the watch reports
+    them and returns.
     """
 
-    def __init__(self, command: int, report: int, group: ControlGroup, grace: float = 0.0) -> None:
+    def __init__(self, command: int, group: ControlGroup, grace: float = 0.0) -> None:
         self._command = command
-        self._grace = grace
-        self._ordered_at: float | None = None
-        """When the parent has ordered the end, or has ended."""
-        self._is_orphan = False
-        self._report = report
         self._group = group
+        self._grace = grace
+        self._deadline = math.inf
+        self._expired = False
         self._status: int | None = None
+        self._report_remaining_at = math.inf
         self._asked = False
         """The command was told to end."""
         self._by_us = False
         """This process or its parent has told the command to end. They may lack the right to signal
         all its processes."""
-        self._named = False
-        """The user was told which processes the command has left behind."""
         self._told: set[int] = set()
-        """Processes left behind that were told to end."""
+        """Processes that have received SIGTERM. Many programs take a second one as "exit now"."""
         self._killing_since: float | None = None
         self._looks_in_vain = 0
         """How many looks in a row found no process to signal. One look may miss a new one."""
@@ -202,22 +356,26 @@ class Watch:
     def run(self) -> int:
         """Wait until everything has ended, and return the exit code of the command."""
         while self._collect():
-            if self._is_orphan and self._killing_since is None and self._grace_left() <= 0:
-                self._kill()
+            self._enforce_deadline()
             if self._killing_since is not None:
                 self._group.kill()
-                signal_all(signal.SIGKILL)
+                send_signal(signal.SIGKILL, processes_below(os.getpid()))
             elif self._status is not None:
                 self._tell_rest()
             if self._out_of_reach():
-                os.write(self._report, (names() or "hidden processes").encode(errors="replace"))
+                self._report("survivors", names() or "hidden processes")
                 break
             in_haste = self._killing_since is not None or self._looks_in_vain
-            pause = min(max(self._grace_left(), 0.01), _LONGEST_LOOK_AWAY) if self._is_orphan else 3600.0
-            arrived = signal.sigtimedwait(HANDLED, 0.01 if in_haste else pause)
-            if arrived is not None:
-                self._take(arrived)
+            until_next = self._deadline - now() - (0.0 if self._expired else self._grace)
+            self._receive(0.01 if in_haste else min(max(until_next, 0.0), _LONGEST_LOOK_AWAY))
         return 1 if self._status is None else self._status
+
+    def _receive(self, timeout: float) -> None:
+        """Wait for signals and orders, and handle them."""
+        raise NotImplementedError
+
+    def _report(self, word: str, rest: str = "") -> None:
+        raise NotImplementedError
 
     def _collect(self) -> bool:
         """Take the exit codes of all ended processes. Returns False if no process is left."""
@@ -228,52 +386,55 @@ class Watch:
                 return False
             if ended == 0:
                 return True
-            if ended == self._command:
+            self._told.discard(ended)
+            if ended == self._command and self._status is None:
                 code = os.waitstatus_to_exitcode(status)
                 self._status = code if code >= 0 else 128 - code
+                self._report_remaining_at = now() + _REMAINING_DELAY_SECONDS
 
-    def _take(self, arrived: signal.struct_siginfo) -> None:
-        if arrived.si_signo == KILL:
+    def _enforce_deadline(self) -> None:
+        left = self._deadline - now()
+        if left <= 0:
             self._kill()
-        elif arrived.si_signo == ORPHANED and self._is_orphan:
-            pass  # the kernel sends it for each thread of the parent
-        elif arrived.si_signo in (TERMINATE, ORPHANED):
-            self._is_orphan |= arrived.si_signo == ORPHANED
-            self._ordered_at = self._ordered_at or now()
-            self._asked = self._by_us = True
-            signal_all(signal.SIGTERM)
-        elif arrived.si_signo in ENDING:
-            if self._status is None:
-                self._asked = True
-                self._by_us |= arrived.si_code != SENT_BY_KERNEL
-            elif self._asked:
-                self._kill()
-            else:
-                self._asked = True
+        if left <= self._grace and not self._expired:
+            self._expired = self._asked = self._by_us = True
+            self._report("expired")
+            self._send(signal.SIGTERM, processes_below(os.getpid()))
 
-    def _grace_left(self) -> float:
-        return self._grace if self._ordered_at is None else self._ordered_at + self._grace - now()
+    def _send(self, number: int, processes: Iterable[int]) -> None:
+        if now() >= self._deadline:  # SIGCONT would let a stopped process run without the lock
+            return
+        processes = list(processes)
+        send_signal(number, processes)
+        if number in ENDING:
+            send_signal(signal.SIGCONT, processes)  # a stopped process could not exit
+        if number == signal.SIGTERM:
+            self._told.update(processes)
+
+    def _interrupt(self, *, by_us: bool) -> None:
+        """Record a signal of `ENDING`. If only descendants are left, a repeated one kills them."""
+        if self._status is not None and self._asked:
+            self._kill()
+        self._asked = True
+        self._by_us |= by_us
 
     def _kill(self) -> None:
         self._asked = self._by_us = True
         self._killing_since = self._killing_since or time.monotonic()
         if self._status is None:  # at once: the search for the others takes time on a busy host
-            with contextlib.suppress(ProcessLookupError, PermissionError):
-                os.kill(self._command, signal.SIGKILL)
+            send_signal(signal.SIGKILL, [self._command])
 
     def _tell_rest(self) -> None:
         if self._asked:
             self._by_us = True
             # Each new orphan is told once. Processes that it starts after that may belong to its orderly end.
             for process in processes_below(os.getpid(), only_children=True).keys() - self._told:
-                self._told.add(process)
-                signal_all(signal.SIGTERM, process)
-        elif not self._named and (left := names()):
-            self._named = True
-            text = (
-                f"coordctl: the command has ended, but not what it has started: {left}; the lock is held until then\n"
-            )
-            os.write(2, text.encode(errors="replace"))
+                self._send(
+                    signal.SIGTERM, [pid for pid in (process, *processes_below(process)) if pid not in self._told]
+                )
+        elif now() >= self._report_remaining_at and (remaining := names()):
+            self._report_remaining_at = math.inf
+            self._report("remaining", remaining)
 
     def _out_of_reach(self) -> bool:
         if self._killing_since is not None and time.monotonic() - self._killing_since > KILL_SECONDS:
@@ -288,18 +449,130 @@ class Watch:
         return True
 
 
-def signal_all(number: int, first: int = 0) -> None:
-    """Send a signal to the process `first` and its descendants, or to all descendants of this
-    process. SIGCONT follows, because a stopped process could not end."""
-    for process in [first, *processes_below(first)] if first else processes_below(os.getpid()):
-        for each in (number, signal.SIGCONT):
-            with contextlib.suppress(ProcessLookupError, PermissionError):
-                os.kill(process, each)
+class Guard(Watch):
+    """The watch of the mode `guard`. It calls `start` when the first deadline has arrived in time."""
+
+    def __init__(
+        self,
+        command: int,
+        group: ControlGroup,
+        grace: float,
+        orders: LineReader,
+        reports: int,
+        start: Callable[[], object],
+    ) -> None:
+        super().__init__(command, group, grace)
+        self._orders = orders
+        self._reports = reports
+        self._start: Callable[[], object] | None = start
+        self._parent_group = os.getpgid(command)
+        self._filter = SignalFilter()
+        self._timer = WakeupTimer()
+        self._signals = catch_signals({*not_ignored(FORWARDED), signal.SIGCHLD, signal.SIGCONT})
+        read_signals(self._signals)  # these arrived before the command existed
+
+    def _report(self, word: str, rest: str = "") -> None:
+        write_line(self._reports, word, rest)
+
+    def _receive(self, timeout: float) -> None:
+        inputs = [self._signals] if self._orders.at_eof else [self._signals, self._orders.descriptor]
+        wait_readable(inputs, min(timeout, max(self._filter.next_at - now(), 0.0)))
+        copies = [(number, SignalFilter.ALL) for number in read_signals(self._signals) if number in FORWARDED]
+        for word, rest in self._orders.read():
+            if word == "deadline":
+                self._deadline = float(rest)
+                self._timer.set(self._deadline - self._grace)
+            elif word == "signal":
+                self._filter.add_report(int(rest), now())
+            elif word == "group":
+                copies.append((int(rest), SignalFilter.GROUP))
+        if self._orders.at_eof:
+            self._deadline = min(self._deadline, now() + (0.0 if self._start else self._grace))
+        self._enforce_deadline()
+        if self._start and self._deadline < math.inf and not self._expired:
+            self._start()
+            self._start = None
+        for number, scope in set(copies):
+            self._filter.add_copy(number, scope, now())
+            if number == signal.SIGTERM:
+                self._told.update(processes_below(os.getpid()) if scope == SignalFilter.ALL else self._members())
+        for number, scope in self._filter.pop_due(now()):
+            self._forward(number, scope)
+
+    def _forward(self, number: int, scope: int) -> None:
+        """Send a signal to the job's processes in the parent's and the command's process groups,
+        except for those that have it already."""
+        groups = {self._parent_group}
+        if self._status is None:
+            groups.add(os.getpgid(self._command))  # timeout(1) and interactive shells create their own
+        if scope != SignalFilter.PARENT:
+            groups.remove(self._parent_group)
+        if scope != SignalFilter.ALL:
+            self._send(number, self._members(groups))
+        if number in ENDING:
+            self._interrupt(by_us=scope == SignalFilter.PARENT)
+
+    def _members(self, groups: set[int] | None = None) -> Iterator[int]:
+        """Yield the job's processes in these process groups, by default in the parent's."""
+        for process in processes_below(os.getpid()):
+            with contextlib.suppress(ProcessLookupError):
+                if os.getpgid(process) in ({self._parent_group} if groups is None else groups):
+                    yield process
+
+
+class LegacyWatch(Watch):
+    """The watch of the mode `watch`, for a parent that keeps the deadline itself.
+
+    The parent has made this process the leader of the command's process group, and forwards signals
+    to that group. It sends `TERMINATE` and `KILL`, and reads the names of survivors from `report`.
+    """
+
+    SIGNALS = frozenset({*FORWARDED, signal.SIGALRM, signal.SIGCHLD, ORPHANED, TERMINATE, KILL})
+
+    def __init__(self, command: int, group: ControlGroup, grace: float, report: int) -> None:
+        super().__init__(command, group, grace)
+        self._survivors = report
+        self._terminated_at = math.inf
+        self._signals = catch_signals(set(self.SIGNALS))
+
+    def _report(self, word: str, rest: str = "") -> None:
+        if word == "survivors":
+            os.write(self._survivors, rest.encode(errors="replace"))
+        elif word == "remaining":
+            print_remaining(rest)
+
+    def _receive(self, timeout: float) -> None:
+        wait_readable([self._signals], timeout)
+        for number in read_signals(self._signals):
+            if number == KILL:
+                self._kill()
+            elif number == ORPHANED:
+                self._deadline = min(self._deadline, min(self._terminated_at, now()) + self._grace)
+            elif number == TERMINATE:
+                self._terminated_at = now()
+                self._expired = self._asked = self._by_us = True
+                self._send(signal.SIGTERM, processes_below(os.getpid()))
+            elif number in ENDING:
+                # The terminal sends the other signals, and it reaches processes of other users too.
+                self._interrupt(by_us=number == signal.SIGTERM)
+
+
+def print_remaining(processes: str) -> None:
+    line = f"coordctl: the command has ended, but not what it has started: {processes}; the lock is held until then\n"
+    with contextlib.suppress(OSError):
+        os.write(2, line.encode(errors="replace"))
+
+
+def send_signal(number: int, processes: Iterable[int]) -> None:
+    for process in processes:
+        with contextlib.suppress(ProcessLookupError, PermissionError):
+            os.kill(process, number)
 
 
 def names() -> str:
     """Return the names of this process's descendants, ten at most."""
-    return ", ".join(f"{name} ({process})" for process, name in list(processes_below(os.getpid()).items())[:10])
+    first = list(processes_below(os.getpid()).items())[:10]
+    return ", ".join(f"{name} ({process})" for process, name in first).replace("\n", " ")
 
 
 def may_signal(process: int) -> bool:
@@ -318,43 +591,81 @@ def end_orphans(guard: int) -> None:
     with contextlib.suppress(ChildProcessError):
         while time.monotonic() < deadline:
             group.kill()
-            signal_all(signal.SIGKILL)
+            send_signal(signal.SIGKILL, processes_below(os.getpid()))
             if os.waitpid(-1, os.WNOHANG)[0] == 0:
                 time.sleep(0.01)
     group.remove()
 
 
-def watch(parent: int, report: int, grace: float, command: list[str]) -> int:
-    os.set_inheritable(report, False)
+def fork_command(command: list[str], group: ControlGroup, mask: Iterable[int]) -> tuple[int, Callable[[], object]]:
+    """Create the command's process. Return its id and a function that lets it execute the command.
+    The caller has blocked the signals that it handles, and `mask` is the command's signal mask."""
     adopt_orphans()
-    # Signals are blocked until both processes have installed their handling, so that none gets lost.
-    earlier = signal.pthread_sigmask(signal.SIG_BLOCK, HANDLED)
-    on_death_of(parent, ORPHANED)
-    watcher = os.getpid()
-    group = ControlGroup(watcher)
     group.make()
+    watcher = os.getpid()
+    reading, writing = os.pipe()
     child = os.fork()
     if child == 0:
-        group.enter()
-        for number in FOR_THE_COMMAND:
-            signal.signal(number, signal.SIG_DFL)
-        signal.pthread_sigmask(signal.SIG_SETMASK, earlier)
         on_death_of(watcher, signal.SIGKILL)
+        group.enter()
+        os.read(reading, 1)
+        for number in not_ignored([signal.SIGINT]):  # Python has installed a handler
+            signal.signal(number, signal.SIG_DFL)
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
         become(command)
+    return child, lambda: os.write(writing, b"1")
+
+
+def guard(orders: LineReader, reports: int, grace: float, mask: list[int], command: list[str]) -> int:
+    for descriptor in (orders.descriptor, reports):
+        os.set_inheritable(descriptor, False)
+    os.set_blocking(reports, False)
+    while "fork" not in (received := dict(orders.read())):
+        if orders.at_eof:
+            return 0
+        if "ready" in received:
+            write_line(reports, "ready")
+        wait_readable([orders.descriptor])
+    if received["fork"]:
+        name, _, value = received["fork"].partition("=")
+        os.environ[name] = value
+    group = ControlGroup(os.getpid())
     try:
-        return Watch(child, report, group, grace).run()
+        child, start = fork_command(command, group, mask)
+        # Leaving only the process group would keep the kernel from treating the job's group as orphaned. Ctrl-Z could then
+        # stop a job that has no shell to continue it.
+        os.setsid()
+        watching = Guard(child, group, grace, orders, reports, start)
+        write_line(reports, "forked")
+        return watching.run()
     finally:
         group.remove()
 
 
-def main() -> int:
-    mode, parent, rest = sys.argv[1], int(sys.argv[2]), sys.argv[3:]
-    if mode == "watch":
-        return watch(parent, int(rest[0]), float(rest[1]), rest[2:])
-    on_death_of(parent, signal.SIGKILL)
-    become(rest)
-    return 1
+def watch(parent: int, report: int, grace: float, command: list[str]) -> int:
+    os.set_inheritable(report, False)
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, LegacyWatch.SIGNALS)
+    on_death_of(parent, ORPHANED)
+    group = ControlGroup(os.getpid())
+    try:
+        child, start = fork_command(command, group, mask)
+        start()
+        return LegacyWatch(child, group, grace, report).run()
+    finally:
+        group.remove()
+
+
+def main(arguments: list[str]) -> int:
+    match arguments:
+        case ["guard", orders, reports, grace, mask, *command]:
+            return guard(LineReader(int(orders)), int(reports), float(grace), [*map(int, mask.split())], command)
+        case ["watch", parent, report, grace, *command]:
+            return watch(int(parent), int(report), float(grace), command)
+        case ["become", parent, *command]:
+            on_death_of(int(parent), signal.SIGKILL)
+            become(command)
+    sys.exit(f"invalid arguments {arguments}: expected guard, become or watch")
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(main(sys.argv[1:]))

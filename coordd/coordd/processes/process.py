@@ -28,8 +28,9 @@ def begin(*without_meaning_yet: signal.Signals) -> None:
     if os.getpid() == 1:
         _fork_below_init()
     for number in (*_WITHOUT_MEANING, *without_meaning_yet):
-        # An empty handler instead of SIG_IGN, which child processes would inherit.
-        signal.signal(number, _do_nothing)
+        # An empty handler instead of SIG_IGN, so that child processes ignore only what this one's caller does.
+        if signal.getsignal(number) != signal.SIG_IGN:
+            signal.signal(number, _do_nothing)
 
 
 def collect_seldom() -> None:

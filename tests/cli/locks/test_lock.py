@@ -15,8 +15,6 @@ import pytest
 from coordd.client import Client
 from coordd.messages.client import RenewSession
 from coordd.messages.command import KvPut
-from coordd.processes.guarded import KILL, TERMINATE
-from coordd_cli.locks import supervisor
 from tests.cli.small_cluster import SmallCluster, coordctl
 from tests.running.needs import control_groups
 from tests.support.ended import has_ended
@@ -184,7 +182,7 @@ def test_a_signal_while_waiting_gives_up_the_place(
 
     wait_for(lambda: waiting() == 1)
     waiter.terminate()
-    assert waiter.wait(60) == 128 + signal.SIGTERM
+    assert waiter.wait(60) == -signal.SIGTERM
     assert waiting() == 0
 
 
@@ -214,20 +212,6 @@ def test_a_deaf_command_is_killed(server: SmallCluster, start: Start) -> None:
     server.hold_replies = True
     assert process.wait(60) == 6
     assert has_ended(pid)
-
-
-@pytest.mark.parametrize(
-    ("left", "orders"), [(2.1, []), (2.0, [TERMINATE]), (0.1, [TERMINATE]), (0.0, [TERMINATE, KILL])]
-)
-def test_all_is_asked_to_end_in_time_and_killed_when_none_is_left(
-    monkeypatch: pytest.MonkeyPatch, left: float, orders: list[int]
-) -> None:
-    given: list[int] = []
-    monkeypatch.setattr(supervisor, "_order", lambda guard, number: given.append(number))
-    watching = supervisor.Supervisor(lambda: left, grace=2.0)
-    for _ in range(2):
-        watching._end_in_time(7, left)
-    assert given == orders
 
 
 def test_a_session_that_is_destroyed_ends_the_command(
@@ -300,7 +284,7 @@ def test_a_signal_ends_what_the_command_has_started_too(
     process = start("a", "--", "sh", "-c", "sleep 60 & echo $!; setsid sleep 60 & echo $!; wait")
     children = [int(first_line(process)) for _ in range(2)]
     process.send_signal(number)
-    assert process.wait(60) == 1
+    assert process.wait(60) == -number
     assert all(map(has_ended, children))
     assert not locks(server, environment).get("a")
 
@@ -314,7 +298,7 @@ def test_what_goes_on_in_ever_new_processes_is_ended_too(
     assert first_line(process) == "up"
     wait_for((tmp_path / "links").exists)
     process.terminate()
-    assert process.wait(60) in (0, 1)
+    assert process.wait(60) in (0, -signal.SIGTERM)
     links = (tmp_path / "links").stat().st_size
     time.sleep(0.3)
     assert (tmp_path / "links").stat().st_size == links

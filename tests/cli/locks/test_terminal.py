@@ -1,4 +1,4 @@
-"""A locked command at a terminal: it gets the terminal, Ctrl-C is its own, and Ctrl-Z does not put it to sleep."""
+"""A locked command at a terminal without a shell, so that Ctrl-Z must not stop it: nobody could continue it."""
 
 import os
 import pty
