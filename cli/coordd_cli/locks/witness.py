@@ -1,4 +1,4 @@
-"""The witness: a process that tells the guard which signals went to coordctl's whole process group.
+"""The witness: a process that reports the signals that went to all of coordctl's process group.
 
     python witness.py NUMBER…
 

@@ -285,7 +285,7 @@ class SignalFilter:
     A signal does not say who else received it. That follows from the copies that others report:
 
         sender                  copy seen by                        scope
-        kill PID                nobody                              PARENT
+        kill PID                no process                          PARENT
         Ctrl-C, kill %1         the witness, in the parent's group  GROUP
         systemd, pkill -f JOB   the guard, outside of that group    ALL
 

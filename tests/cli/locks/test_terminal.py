@@ -1,4 +1,4 @@
-"""A locked command at a terminal without a shell, so that Ctrl-Z must not stop it: nobody could continue it."""
+"""A locked command at a terminal without a shell. Ctrl-Z must not stop it, since no shell could continue it."""
 
 import os
 import pty
