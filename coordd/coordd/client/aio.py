@@ -17,7 +17,7 @@ from contextlib import suppress
 from types import MappingProxyType
 from typing import Self, TypeVar
 
-from coordd.client import request_types, settings
+from coordd.client import forks, request_types, settings
 from coordd.client.core import PATIENCE_SECONDS, ClientCore
 from coordd.client.groups import CoreWithGroups
 from coordd.client.links import AllLinks
@@ -84,7 +84,9 @@ class AsyncClient(AsyncRequests):
         self._woken: list[Connection] = []
         """Connections whose descriptors have reported something since the last turn."""
         self._closed = False
+        self._is_inherited = False
         self.renewer = AsyncRenewer(self.start)
+        forks.register(self)
 
     @classmethod
     def from_environment(cls, environ: Mapping[str, str] | None = None, *, timeout: float = 10.0) -> Self:
@@ -141,6 +143,12 @@ class AsyncClient(AsyncRequests):
             return
         self._closed = True
         self._leave_loop()
+
+    def after_fork(self) -> None:
+        """Refuse all requests in this child process if the parent's event loop uses the client."""
+        if self._loop is not None and not self._loop.is_closed():
+            # `close` would remove the connections from the epoll set, which the parent shares.
+            self._closed = self._is_inherited = True
 
     def _leave_loop(self) -> None:
         """Close the connections, and end open calls and subscriptions. If the loop is closed,
@@ -255,7 +263,7 @@ class AsyncClient(AsyncRequests):
 
     def _begin(self) -> asyncio.AbstractEventLoop:
         if self._closed:
-            raise TransportError("this client was closed")
+            raise forks.inherited_error() if self._is_inherited else TransportError("this client was closed")
         loop = asyncio.get_running_loop()
         if loop is not self._loop:
             self._move_to(loop)

@@ -17,7 +17,7 @@ from concurrent.futures import Future
 from contextlib import suppress
 from typing import Any, NamedTuple, TypeVar
 
-from coordd.client import request_types, settings
+from coordd.client import forks, request_types, settings
 from coordd.client.any_client import AnyClient
 from coordd.client.calls import Call
 from coordd.client.core import PATIENCE_SECONDS, ClientCore
@@ -117,6 +117,7 @@ class Client(AnyClient):
         self.renewer = Renewer(self.start)
         self._thread = threading.Thread(target=self._run, name="coordd-client", daemon=True)
         self._thread.start()
+        forks.register(self)
 
     @classmethod
     def from_environment(cls, environ: Mapping[str, str] | None = None, *, timeout: float = 10.0) -> "Client":
@@ -143,6 +144,9 @@ class Client(AnyClient):
         self._thread.join()
         if self._views_thread is not None and self._views_thread is not threading.current_thread():
             self._views_thread.join()
+
+    def after_fork(self) -> None:
+        self._lock = threading.Lock()  # a thread that the child lacks may have held it
 
     def start(self, ask: Ask[T]) -> "Future[T]":
         """Begin a request and return its future, which is done by the request's deadline.

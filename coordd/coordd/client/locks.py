@@ -20,9 +20,10 @@ end its session, however long they can't be reached: a new leader gives each ses
 """
 
 import math
+import os
 import uuid
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from coordd.errors import (
     BusyError,
@@ -189,6 +190,8 @@ class Hold:
     """Whether the cluster or the agent needs the commands from before feature level 5."""
     obstacle: ConflictError | None = None
     """Why the agent can't forward the commands of feature level 5, or None if it can."""
+    process: int = field(default_factory=os.getpid)
+    """The id of the holder's process. A forked child has a copy of the hold, but not the lock."""
 
     @property
     def token(self) -> Index:

@@ -19,7 +19,7 @@ from typing import TypeVar
 from urllib.parse import quote, unquote, urlsplit
 from weakref import WeakSet
 
-from coordd.client import request_types
+from coordd.client import forks, request_types
 from coordd.client.any_client import AnyClient
 from coordd.client.calls import demand_crossing
 from coordd.client.renewals import watched
@@ -108,6 +108,9 @@ class HttpClient(AnyClient):
     `address` is `http://HOST:PORT`, `https://HOST:PORT` or `HOST:PORT`. It may have a path, if a
     proxy serves the agent below that. `auth` is `user:password` for the proxy.
 
+    If the process forks while this client holds or awaits a lock, the child's requests raise
+    TransportError, as with `Client`.
+
     Raises: ConfigError.
     """
 
@@ -131,11 +134,25 @@ class HttpClient(AnyClient):
             self._headers["Authorization"] = f"Basic {base64.b64encode((auth or own_auth).encode()).decode()}"
         self._tls = tls or Tls()
         self._context = self._tls.context() if self.address.startswith("https:") else None
+        self._is_inherited = False
+        self._connected: frozenset[str] = frozenset()
+        self._reset_threads()
+        forks.register(self)
+
+    def _reset_threads(self) -> None:
         self._subscribed: WeakSet[HttpSubscribed] = WeakSet()
         """Those whose thread is alive."""
         self._pool = ThreadPoolExecutor(AT_ONCE, "coordd-http")
         self.renewer = Renewer(lambda ask: begin(self.ask, ask))  # renewals don't wait for the pool
-        self._connected: frozenset[str] = frozenset()
+
+    def after_fork(self) -> None:
+        """Refuse all requests in this child process if the parent holds or awaits a lock."""
+        self._is_inherited |= not self.renewer.is_idle
+        self._reset_threads()
+
+    def _check_process(self) -> None:
+        if self._is_inherited:
+            raise forks.inherited_error()
 
     @property
     def connected(self) -> frozenset[str]:
@@ -149,11 +166,13 @@ class HttpClient(AnyClient):
 
     def start(self, ask: Ask[T]) -> "Future[T]":
         """Begin a request on a pool of threads, which runs up to 8 at the same time."""
+        self._check_process()
         return self._pool.submit(self.ask, ask)
 
     def ask(self, ask: Ask[T]) -> T:
         """Send a request and return its result. Raises: a RequestError, or TransportError if the
         agent can't be reached or does not answer as an agent would."""
+        self._check_process()
         timeout = (self.timeout if ask.timeout is None else ask.timeout) + ask.wait
         try:
             reply = self._post(ask, timeout)
@@ -218,6 +237,7 @@ class HttpClient(AnyClient):
     ) -> HttpSubscribed:
         """Call `callback` with the query's result, and again after each change. Each subscription
         has a thread of its own."""
+        self._check_process()
 
         def read(index: Index) -> ReadResult:
             wanted = request_types.read(query, index=index, wait=WAIT_SECONDS if index else 0.0)

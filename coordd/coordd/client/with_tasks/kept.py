@@ -43,6 +43,7 @@ class _AsyncKept(ABC):
         self._ttl = ttl
         self._ended = Event()
         self._worker: Worker | None = None
+        self._process = 0
 
     @abstractmethod
     async def _begin(self) -> None: ...
@@ -56,11 +57,14 @@ class _AsyncKept(ABC):
 
     async def __aenter__(self) -> Self:
         await self._begin()
+        self._process = os.getpid()
         self._worker = start(self._keep, "coordd-kept")
         return self
 
     async def __aexit__(self, *exception: object) -> None:
         """Delete it. If the cluster can't be reached, it disappears after its TTL."""
+        if self._process != os.getpid():  # a forked child is leaving its parent's block
+            return
         self._ended.set()
         with suppress(CoorddError):
             await self._end()

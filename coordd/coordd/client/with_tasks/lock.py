@@ -8,12 +8,13 @@
 `locks.py` explains how the holder knows that the lock is lost before others can take it.
 """
 
+import os
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
 from typing import Any, Protocol, Self, TypeVar
 
-from coordd.client import lock_steps, locks, request_types, semaphores
+from coordd.client import forks, lock_steps, locks, request_types, semaphores
 from coordd.client.locks import Hold, LockSettings, LockState
 from coordd.client.request_types import Ask
 from coordd.client.settings import clock
@@ -178,8 +179,10 @@ class AsyncLock(LockState):
 
     async def release(self) -> None:
         """Release the lock. Raises: a RequestError. The lock is then released when its session
-        expires."""
+        expires. In a forked child it raises TransportError, and the parent keeps the lock."""
         if self._hold is not None:
+            if self._hold.process != os.getpid():
+                raise forks.inherited_error()
             self._client.renewer.remove(self._hold)
             await shielded(self._client.follow, lock_steps.release(self._hold))
 

@@ -35,6 +35,10 @@ class AsyncRenewer:
         self._changed: Event | None = None
         self._worker: Worker | None = None
 
+    @property
+    def is_idle(self) -> bool:
+        return not self._renewals
+
     def add(self, hold: Hold, tell: Callable[[], None]) -> None:
         """Renew a lock's session. `tell` is called if the lock is lost, and must return quickly."""
         with self._mutex:
