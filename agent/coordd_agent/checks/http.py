@@ -74,7 +74,7 @@ async def http(spec: CheckSpec, network: Network) -> Outcome:
 
 
 def _without_brackets(url: str) -> str:
-    """Remove brackets around a host that is no IPv6 address. Programs written in Go, such as Fabio,
+    """Remove brackets around a host that is not an IPv6 address. Programs written in Go, such as Fabio,
     register `http://[127.0.0.1]:9998/`, which `urlsplit` rejects."""
     return _BRACKETED_HOST.sub(r"\1\2", url)
 

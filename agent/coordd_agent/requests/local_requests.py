@@ -36,7 +36,7 @@ from coordd.messages.query import (
 from coordd.services.check_kinds import ABOUT_HOST
 from coordd_agent.access.local_rights import Judge, demand, judged, visible
 from coordd_agent.catalog.overlay import LocalOverlay, local_checks, local_entry
-from coordd_agent.catalog.syncer import Pushed, Syncer
+from coordd_agent.catalog.syncer import STALL_S, Pushed, Syncer
 from coordd_agent.checks.schedule import MAX_OUTPUT_BYTES, shorten
 from coordd_agent.dns.resolver import Resolver
 from coordd_agent.log_monitor import LEVELS
@@ -80,10 +80,8 @@ class LocalRequests:
         await self.registrar.change(change)
         await self.syncer.push(_CATALOG_PATIENCE_S)
 
-    async def await_reports(self, check_ids: Iterable[str], timeout_s: float | None = None) -> Pushed:
-        """Wait until the catalog has the reports of these TTL checks, unless it is known to be slow."""
-        shares = (self.registry.checks[key].spec.ttl_ms / 1000 * _TTL_SHARE for key in check_ids)
-        wait_s = min([_CATALOG_PATIENCE_S if timeout_s is None else timeout_s, *shares])
+    async def await_report(self, wait_s: float) -> Pushed:
+        """Wait until the catalog has the report of a TTL check, unless the syncer is stalled."""
         return await self.syncer.push(0.0 if self.syncer.is_stalled else wait_s)
 
     async def reload(self, timeout_s: float = _RELOAD_WAIT_S) -> Pushed:
@@ -131,8 +129,8 @@ class LocalRequests:
             case DeregisterService(service_id=concerned):
                 change = partial(deregister, service_id=concerned)
             case UpdateTtlCheck(check_id=check_id, status=status, output=output):
-                self.report(check_id, status, output)
-                pushed = await self.await_reports([check_id], budget_s * _PUSH_SHARE)
+                wait_s = max(self.report(check_id, status, output), STALL_S)  # the reply has the catalog's index
+                pushed = await self.await_report(min(wait_s, budget_s * _PUSH_SHARE))
                 return Ok(pushed.index, pushed.problem)
             case SetMaintenance(service_id=concerned, reason=reason):
                 change = partial(set_maintenance, service_id=concerned, reason=reason)
@@ -149,10 +147,15 @@ class LocalRequests:
                 "checks.about_host_over_http in the agent's configuration"
             )
 
-    def report(self, check_id: str, status: CheckStatus, output: str) -> None:
-        """Report a result for a TTL check. Raises: NotFoundError, InvalidError."""
+    def report(self, check_id: str, status: CheckStatus, output: str) -> float:
+        """Report a result for a TTL check, and return how many seconds the reply may wait for the
+        catalog. Raises: NotFoundError, InvalidError."""
+        before = self.registry.checks.get(check_id)
         self.registry.report_ttl(check_id, status, _shown(output), time.time())
         self.runner.renew(check_id)
+        if before is None or (before.status, before.output) == (status, output):
+            return 0.0
+        return min(STALL_S if before.status == status else _CATALOG_PATIENCE_S, before.spec.ttl_ms / 1000 * _TTL_SHARE)
 
     async def _read_log(self, wanted: ReadLog) -> Ok:
         """Raises: InvalidError."""

@@ -148,7 +148,7 @@ class Host:
 
     def report(self, check_id: str, status: CheckStatus) -> None:
         self.registry.report_ttl(check_id, status, "reported", self._wall_time())
-        self._runner.renew(check_id)
+        self.runner.renew(check_id)
 
     def start(self) -> None:
         cluster, keeper = cast(Any, self.cluster), Keeper(Path("data"))
@@ -156,13 +156,13 @@ class Host:
         run = keeper.new_run()
         keeper.begin_run(run)
         self.syncer = Syncer(NODE, self.registry, cluster, SyncSettings(), AgentRun(run.id, run.before))
-        self._runner = CheckRunner(self.registry, CheckSettings(), self._start_task, cluster, NODE.name)
+        self.runner = CheckRunner(self.registry, CheckSettings(), self._start_task, cluster, NODE.name)
         if results := keeper.results:
             self.registry.restore_results(results, self._wall_time())
         self.registrar = Registrar(self.registry, keeper, None, self._files())
         self._critical = CriticalServices(self.registry, self.registrar)
         self._is_running = True
-        self._runner.follow(self._wall_time())
+        self.runner.follow(self._wall_time())
         for work in (keeper.run(self.registry.saved_results), self.registrar.run(), self._critical.run()):
             self._start_task(work)
         self._start_task(self.syncer.run())
@@ -200,8 +200,8 @@ class Host:
         if not self._is_running:
             return
         if not checks:
-            self._runner.follow(self._wall_time())
-        self._runner.checks_changed()
+            self.runner.follow(self._wall_time())
+        self.runner.checks_changed()
         self._critical.changed(checks, self.now)
 
     async def _probe(self, spec: CheckSpec, network: object) -> Outcome:

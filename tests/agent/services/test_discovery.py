@@ -13,6 +13,8 @@ from coordd.messages.check import CheckSpec
 from coordd.messages.command import CheckStatus, Deregister, ServiceDefinition
 from coordd.messages.definition import worst_of
 from coordd_agent.catalog.batches import MAX_ITEMS
+from coordd_agent.catalog.syncer import STALL_S
+from coordd_agent.requests.local_requests import LocalRequests
 from coordd_agent.services.keeper import RESULTS_FILE
 from coordd_agent.services.registrar import LOOK_S
 from coordd_agent.services.registrations import (
@@ -267,3 +269,28 @@ def test_service_that_the_catalog_has_lost_returns_with_its_checks(host: Host) -
     host.cluster.world.done(Deregister(NODE.name, service_id="shop"))
     put(host, dead("a"), service=msgspec.structs.replace(SHOP, port=81))
     assert statuses(host) == {"shop": "critical"}
+
+
+# --- reports while a server hangs -------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("status", "output", "waits_s"), [("passing", "", 0.0), ("passing", "new", STALL_S), ("critical", "", 1.5)]
+)
+def test_report_waits_for_a_hung_server_only_briefly_and_once(
+    host: Host, status: CheckStatus, output: str, waits_s: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def report(status: CheckStatus, output: str) -> None:
+        await local.await_report(local.report("ttl", status, output))
+
+    local = LocalRequests(host.registry, host.registrar, host.runner, host.syncer, None, None)  # type: ignore[arg-type]
+    put(host, msgspec.structs.replace(TTL, ttl_ms=6_000))
+    monkeypatch.setattr(host.cluster, "write", lambda command, **options: asyncio.Event().wait())
+    host.change(partial(add_check, spec=dead("other")))
+    began = host.now
+    host.run(report(status, output))
+    assert host.now - began == pytest.approx(waits_s)
+    host.wait(1)
+    began = host.now
+    host.run(report("warning", "another"))
+    assert host.now == began

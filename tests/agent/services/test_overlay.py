@@ -13,7 +13,7 @@ from coordd_agent.services.registrations import remove_service, set_maintenance
 from tests.agent.services.simulated_host import NODE, Host
 from tests.agent.services.test_discovery import SHOP, TTL, dead, put, started
 
-NOBODY = authorizer_of(TokenRules("", True, False, ()))
+NO_PERMISSIONS = authorizer_of(TokenRules("", True, False, ()))
 QUERIES = [
     ServiceHealth("SHOP"),
     ServiceHealth("other"),
@@ -66,7 +66,7 @@ def test_overlay_equals_the_catalog_after_the_outage(change: str) -> None:
         assert shown != {query: rows(value) for query, value in cached.items()}
 
 
-@pytest.mark.parametrize("authorizer", [None, NOBODY])
+@pytest.mark.parametrize("authorizer", [None, NO_PERMISSIONS])
 @pytest.mark.parametrize(("query", "empty"), [(ServiceHealth("shop"), Health(())), (ListChecks(), Checks(()))])
 def test_overlay_adds_nothing_that_the_token_may_not_read(
     authorizer: Authorizer | None, query: Query, empty: QueryResult

@@ -113,6 +113,7 @@ def test_ttl_reports_do_not_wait_for_a_hung_server(agent: AgentProcess) -> None:
     call(agent, "PUT", "/v1/agent/service/register", WEB)
     wait_for(lambda: resolve(agent, "web.service.coord"), "the instance")
     agent.cluster.servers[0].pause()
+    call(agent, "PUT", "/v1/agent/check/pass/service:web")
     with connect(agent) as first:  # only the first new status waits, for a part of its TTL
         first.request("PUT", "/v1/agent/check/fail/service:web")
         wait_for(lambda: not resolve(agent, "web.service.coord"), "the agent to notice the hung server")

@@ -134,13 +134,13 @@ async def _take(request: Request, status: CheckStatus, output: str) -> Answer:
     """Set the result of all TTL checks that the path names."""
     local, authorizer = request.agent.local, await request.cluster.authorizer()
     meant = _meant(request, authorizer)
-    check_ids = [key for key, one in meant.items() if one.spec.ttl_ms] or list(meant)
-    for key in check_ids:
+    waits = []
+    for key in [key for key, one in meant.items() if one.spec.ttl_ms] or meant:
         demand_check(authorizer, local.registered, request.agent.node, key, _unknown(request))
         if not meant[key].spec.ttl_ms:
             raise HttpError(500, f'CheckID "{request.arguments["id"]}" does not have associated TTL')
-        local.report(key, status, output)
-    await local.await_reports(check_ids)
+        waits.append(local.report(key, status, output))
+    await local.await_report(max(waits))
     return Answer()
 
 
