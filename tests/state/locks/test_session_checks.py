@@ -100,3 +100,30 @@ def test_session_bound_to_two_failing_session_checks_ends_once() -> None:
     world.done(c.CreateSession("bound", "n", node_checks=("a", "b")))
     world.done(c.ExpireSessions(1, tuple(created.items())))
     assert world.get(q.Sessions, q.ListSessions()).sessions == ()
+
+
+def test_critical_session_check_is_not_written_again() -> None:
+    world = at_level()
+    add_check(world, "c", "job")
+    for session in "st":
+        world.done(c.CreateSession(session, "n", "job", node_checks=()))
+    failed_at = world.done(c.DestroySession("s")).index
+    world.done(c.DestroySession("t"))
+    (check,) = world.get(q.Checks, q.ListChecks()).checks
+    assert (check.check.status, check.modify_index) == ("critical", failed_at)
+
+
+@pytest.mark.parametrize(("checks", "bystanders"), [(100, 0), (50, 100)])
+def test_scans_for_session_checks_count_towards_the_work_of_a_command(checks: int, bystanders: int) -> None:
+    world = at_level()
+    for number in range(checks):
+        add_check(world, f"c{number}", f"job{number}")
+    for number in range(bystanders):
+        world.done(c.CreateSession(f"other{number}", "n", node_checks=()))
+    created = [(f"s{n}", world.done(c.CreateSession(f"s{n}", "n", f"job{n}", node_checks=())).index) for n in range(50)]
+    world.done(c.ExpireSessions(1, tuple(created)))
+    assert len(world.get(q.Sessions, q.ListSessions()).sessions) > bystanders
+    for _ in created:
+        world.done(c.DestroySession("none"))
+    assert len(world.get(q.Sessions, q.ListSessions()).sessions) == bystanders
+    assert set(statuses(world).values()) == {"critical"}

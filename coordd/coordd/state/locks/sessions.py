@@ -244,8 +244,10 @@ def _end_now(rows: Rows, session: SessionRow, *, early: bool = False) -> None:
 def _fail_session_checks(rows: Rows, session: SessionRow) -> None:
     """Make the checks that follow an ended session critical. The sessions that are bound to those checks
     are only queued: ending them here would recurse, and end sessions that a caller is about to end."""
-    if not (checks := session_checks.named(rows, session.node, session.name)):
+    checks = [check for check in session_checks.named(rows, session.node, session.name) if check.status != "critical"]
+    if not checks:
         return
+    session_checks.charge_scan(rows, rows.sessions.scalar("count(*)", "WHERE node = ?", (session.node,)))
     for bound in _bound_to(rows, session.node, {check.id for check in checks}):
         if rows.ending_sessions.get(bound.id) is None:
             rows.ending_sessions.put(EndingSessionRow(bound.id, 0))

@@ -15,6 +15,8 @@ from coordd.state.topics import fold
 
 _TYPE = "session"
 _LEVEL = 11
+_SCANNED_PER_RELEASE = 16
+"""Reading this many rows takes about as long as releasing one key."""
 
 
 class _Definition(msgspec.Struct, frozen=True, rename="pascal"):
@@ -30,7 +32,13 @@ def named(rows: Rows, node: str, session_name: str) -> list[CheckRow]:
     if rows.feature_level < _LEVEL or not (node and session_name and rows.check_details.count):
         return []
     checks = rows.checks.select("WHERE node = ? AND type = ? ORDER BY id", (node, _TYPE))
+    charge_scan(rows, len(checks))
     return [check for check in checks if _session_name(rows, check) == session_name]
+
+
+def charge_scan(rows: Rows, scanned: int) -> None:
+    """Count scanned rows as work of this command, so that it leaves further sessions to later commands."""
+    rows.released += scanned // _SCANNED_PER_RELEASE
 
 
 def fail_all(rows: Rows) -> None:
