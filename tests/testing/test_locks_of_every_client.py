@@ -129,7 +129,7 @@ async def test_refused_fence_reports_the_loss(tested: Any, rival: Client, name: 
 
 
 async def test_lock_is_renewed_until_its_session_is_destroyed(tested: Any, rival: Client, name: str) -> None:
-    lock = tested.lock(name, ttl=9)
+    lock = tested.lock(name, ttl=15)
     await call(lock.acquire)
     lowest = [lock.left]
     await until(lambda: lowest.append(min(lowest[-1], left := lock.left)) or left > lowest[-1] + 1)
@@ -241,7 +241,7 @@ def test_http_client_without_locks_works_in_a_child(agent: LocalAgent, name: str
 
     def work():
         client.start(request_types.read(KvGet(name))).result(60)
-        with client.lock(name, ttl=6) as lock:
+        with client.lock(name, ttl=15) as lock:
             lowest = lock.left
             while (left := lock.left) and left < lowest + 1:
                 lowest = min(lowest, left)

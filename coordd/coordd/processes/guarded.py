@@ -487,9 +487,11 @@ class Guard(Watch):
             elif word == "group":
                 copies.append((int(rest), SignalFilter.GROUP))
         if self._orders.at_eof:
-            self._deadline = min(self._deadline, now() + (0.0 if self._start else self._grace))
+            self._deadline = min(self._deadline, now() + self._grace)
         self._enforce_deadline()
-        if self._start and self._deadline < math.inf and not self._expired:
+        if self._start and self._expired:
+            self._kill()  # the waiting process has SIGTERM blocked
+        elif self._start and self._deadline < math.inf:
             self._start()
             self._start = None
         for number, scope in set(copies):

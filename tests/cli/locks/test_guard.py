@@ -26,6 +26,13 @@ PARENT, GROUP, ALL = SignalFilter.PARENT, SignalFilter.GROUP, SignalFilter.ALL
 TERM = signal.SIGTERM
 LOOP = "echo $$; while :; do sleep 0.05; done"
 
+LAUNCHER = """
+import signal, subprocess, sys
+signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+sys.exit(subprocess.call(sys.argv[1:], close_fds=False))
+"""
+"""Starts the guard as coordctl does: with all signals blocked, and not as the leader of a group."""
+
 
 @pytest.fixture
 def cleanup() -> Iterator[ExitStack]:
@@ -108,7 +115,7 @@ class GuardProcess:
     def __init__(self, cleanup: ExitStack, script: str) -> None:
         (orders, self._orders), (reading, reports) = os.pipe(), os.pipe()
         arguments = ["guard", str(orders), str(reports), "1000", "", "sh", "-c", script]
-        launcher = ["sh", "-c", '"$@"; exit', "sh"]  # the leader of a process group could not start a session
+        launcher = [sys.executable, "-c", LAUNCHER]
         self.process = start(
             cleanup, [*launcher, sys.executable, "-I", str(GUARD), *arguments], None, (orders, reports)
         )

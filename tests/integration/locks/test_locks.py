@@ -150,7 +150,7 @@ with open(sys.argv[1], "a", buffering=1) as diary, Client.from_environment() as 
 def test_a_stopped_holder_loses_lock_command_and_writes(
     cluster: ServerCluster, holder: "subprocess.Popen[str]", tmp_path: Path
 ) -> None:
-    """coordctl stands still, but its command goes on: the fence is what keeps its writes out."""
+    """The guard kills the command while coordctl is stopped, and the fence refuses a late write."""
     diary = tmp_path / "diary"
 
     def lines() -> list[str]:
@@ -163,17 +163,13 @@ def test_a_stopped_holder_loses_lock_command_and_writes(
         stopped_at = time.monotonic()
         holder.send_signal(signal.SIGSTOP)
         waiter.acquire()
+        assert has_ended(int(pid))
         assert waiter.token > int(token)
         assert client.kv_put("work", b"mine", fence=Fence("job", waiter.token)).ok
-        before = len(lines())
-        wait_for(lambda: "refused" in lines()[before:], "a write of the old holder to be refused")
-        assert "wrote" not in lines()[before + 1 :]
         with pytest.raises(ConflictError):
             client.kv_put("work", b"late", fence=Fence("job", int(token)))
         wait_for(lambda: time.monotonic() >= stopped_at + STANDSTILL, "the standstill's end")
-        assert not has_ended(int(pid))
         holder.send_signal(signal.SIGCONT)
-        wait_for(lambda: has_ended(int(pid)), "the old holder's command to be killed")
         assert holder.wait(PATIENCE) == 6
         waiter.check()
         pair = client.kv_get("work")
