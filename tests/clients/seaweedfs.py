@@ -38,6 +38,7 @@ class Filer:
             "-master.volumeSizeLimitMB=64",
             "-volume.minFreeSpace=0",
             "-filer",
+            "-filer.saveToFilerLimit=1024",  # contents go to coordd too, so no upload depends on a volume
             f"-filer.localSocket={coordd.work_dir}/filer.sock",
             f"-dir={coordd.work_dir}",
             *(f"-{name}={port}" for name, port in ports.items()),
@@ -83,6 +84,8 @@ def run() -> bool:
         with ThreadPoolExecutor(UPLOADERS) as pool:
             list(pool.map(filer.upload, paths))
         large_ms = filer.listing_ms("/top")
+        all_keys = {"key": "AA==", "range_end": "AA==", "count_only": True}
+        assert int(request_json("POST", f"http://{coordd.etcd_address}/v3/kv/range", all_keys)["count"]) > len(paths)
 
         coordd.inject_faults()
         assert eventually(lambda: filer.names("/top"), "the filer to reconnect") == ["tree"]
