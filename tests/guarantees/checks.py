@@ -147,6 +147,8 @@ def unique(history: History, log: ChangeLog) -> Iterator[str]:
 
 
 def reliable(history: History, log: ChangeLog) -> Iterator[str]:
+    if history.stalled_watchers:
+        yield f"the watches of {history.stalled_watchers} clients did not catch up"
     compacted = _compacted_by(history)
     for watch in history.watches:
         events = watch.events

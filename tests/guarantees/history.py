@@ -158,6 +158,8 @@ class History(Struct):
     changes: list[Event] = []
     """The change log: all events of all keys, from an empty store to the end of the run."""
     faults: list[tuple[float, str]] = []
+    stalled_watchers: int = 0
+    """Number of clients whose watches had not caught up at the final deadline."""
 
     @property
     def watches(self) -> list[Watch]:

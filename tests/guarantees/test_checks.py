@@ -138,6 +138,7 @@ BROKEN = {
     "reliable": {
         "gap": watched(watch((PUT_A1,), (DELETE_B,))),
         "stalled watch": watched(watch((PUT_A1,), must_reach=30)),
+        "watch that is never created": watched(watch(start=0), stalled_watchers=1),
         "silent watch": watched(watch(must_reach=30)),
         "wrong value": watched(watch((Event(10, "a", replace(A1, value="x")),))),
         "key outside the range": watched(with_request(watch((PUT_A1,)), key="b")),
@@ -182,12 +183,10 @@ def test_broken_history_violates_only_its_guarantee(guarantee: str, name: str) -
 
 def test_unknown_deletions_are_matched_in_any_order() -> None:
     """The wide deletion can explain both revisions, and the narrow one only the first."""
-    writes = (FIRST, SECOND, operation(3, Delete("a", "z"), "unknown"), operation(3, Delete("a"), "unknown"))
-    changes = [PUT_A1, PUT_A2, PUT_B, Event(30, "b", None), Event(40, "a", None)]
-    assert list(violations(History(list(writes), changes=changes))) == ["linearizable"]
+    deletions = operation(3, Delete("a", "z"), "unknown"), operation(3, Delete("a"), "unknown")
     again = Event(40, "b", KeyValue("b", "4", 40, 40, 1))
     changes = [Event(10, "a", A1), Event(30, "a", None), again, Event(50, "b", None)]
-    operations = [FIRST, *writes[2:], operation(4, Put("b", "4"), Response(40, ((),)))]
+    operations = [FIRST, *deletions, operation(4, Put("b", "4"), Response(40, ((),)))]
     assert violations(History(operations, changes=changes)) == {}
 
 

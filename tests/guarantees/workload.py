@@ -80,8 +80,7 @@ class Workload:
                     await self._until_answered(0, *(Put(key, next(self._values)) for key in (*KEYS, LARGE_KEYS[0])))
                     await self._until_answered(0, Delete(*ALL_KEYS))
                     await asyncio.wait(watchers, timeout=0.5)
-        for watcher in watchers:
-            watcher.cancel()
+        self._history.stalled_watchers = sum(watcher.cancel() for watcher in watchers)
         await asyncio.wait(watchers)
         last, changes = await self._recover(), self._history.changes
         async with _deadline("the change log to catch up"):
