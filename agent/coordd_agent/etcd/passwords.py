@@ -14,7 +14,8 @@ import secrets
 from collections import OrderedDict, deque
 from collections.abc import Iterable
 
-from coordd.places import OF_HOST, Places, Share
+from coordd.places import OF_HOST, Share
+from coordd_agent.limits import Quota
 
 MOST_AT_ONCE = 256
 _OF_USER = Share(1 / 16, "for this user")
@@ -31,7 +32,7 @@ def derived(salt: str, user: str, password: str) -> str:
 class Passwords:
     def __init__(self) -> None:
         self._busy = False
-        self._places = Places(MOST_AT_ONCE, "passwords at once")
+        self._places = Quota("passwords", MOST_AT_ONCE, "passwords at once")
         self._waiting: OrderedDict[str, OrderedDict[str, deque[asyncio.Future[None]]]] = OrderedDict()
         """Waiting requests by host and user, in the order of their turns."""
         self._key = secrets.token_bytes(32)

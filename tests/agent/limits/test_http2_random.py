@@ -201,7 +201,8 @@ async def test_every_call_gets_its_reply(seed: int, monkeypatch: pytest.MonkeyPa
             monkeypatch.setattr(http2, name, value)
     session = Session(seed)
     await session.run(steps=400)
-    await session.link.settle()  # a request that was reset may still be running
+    for _ in range(10):  # a request that was reset may still be running
+        await asyncio.sleep(0)
     assert not session.link.closed
     assert not len(session.link.backend.memory)
     await session.link.disconnect()
