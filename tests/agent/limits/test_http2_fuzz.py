@@ -63,7 +63,7 @@ VIOLATIONS = {
     "PRIORITY on stream 0": (frame(PRIORITY, 0, 0, bytes(5)), PROTOCOL),
     "short PRIORITY": (frame(PRIORITY, 0, 1, bytes(4)), FRAME_SIZE),
     "RST_STREAM on stream 0": (frame(RESET, 0, 0, bytes(4)), PROTOCOL),
-    "RST_STREAM on an idle stream": (frame(RESET, 0, 1, bytes(4)), PROTOCOL),
+    "RST_STREAM on an even stream": (frame(RESET, 0, 2, bytes(4)), PROTOCOL),
     "short RST_STREAM": (OPEN + frame(RESET, 0, 1, bytes(3)), FRAME_SIZE),
     "SETTINGS on a stream": (frame(SETTINGS, 0, 1, b""), PROTOCOL),
     "short SETTINGS": (frame(SETTINGS, 0, 0, bytes(5)), FRAME_SIZE),
@@ -82,7 +82,7 @@ VIOLATIONS = {
     "GOAWAY on a stream": (frame(GOAWAY, 0, 1, bytes(8)), PROTOCOL),
     "short GOAWAY": (frame(GOAWAY, 0, 0, bytes(7)), FRAME_SIZE),
     "WINDOW_UPDATE of 0": (frame(WINDOW, 0, 0, bytes(4)), PROTOCOL),
-    "WINDOW_UPDATE on an idle stream": (frame(WINDOW, 0, 1, b"\0\0\0\1"), PROTOCOL),
+    "WINDOW_UPDATE on an even stream": (frame(WINDOW, 0, 2, b"\0\0\0\1"), PROTOCOL),
     "short WINDOW_UPDATE": (frame(WINDOW, 0, 0, b"\1"), FRAME_SIZE),
     "stream window overflow": (OPEN + frame(WINDOW, 0, 1, b"\x7f\xff\xff\xff"), FLOW_CONTROL),
     "CONTINUATION without HEADERS": (frame(CONTINUATION, END_HEADERS, 1, ECHO), PROTOCOL),
@@ -102,6 +102,12 @@ async def test_violation_ends_the_connection_with_its_code(name: str) -> None:
     last = (await link.settle())[-1]
     assert (last.kind, int.from_bytes(last.payload[4:]), link.closed) == (GOAWAY, code, True)
     await link.disconnect()
+
+
+async def test_call_cancelled_before_its_headers_keeps_the_connection() -> None:
+    link = Link()
+    link.to_server += GREETING + frame(RESET, 0, 1, bytes(4)) + frame(PING, 0, 0, bytes(8))
+    assert (await link.settle())[-1] == Frame(PING, 1, 0, bytes(8))
 
 
 async def test_first_frame_must_be_settings() -> None:

@@ -292,7 +292,7 @@ class Http2(asyncio.Protocol):
             _, first, begun = self._block
             self._head(number, first & END_STREAM | flags & END_HEADERS, begun + content)
         else:
-            _validate_control(kind, flags, number, len(content), self._last)
+            _validate_control(kind, flags, number, len(content))
             if kind == _WINDOW:
                 self._widen(number, content)
             elif kind == _RESET and (stream := self._streams.get(number)) is not None:
@@ -524,15 +524,15 @@ def _size_of(headers: Mapping[str, str]) -> int:
     return sum(map(len, chain.from_iterable(headers.items()))) + 128 * len(headers)
 
 
-def _validate_control(kind: int, flags: int, number: int, size: int, last: int) -> None:
+def _validate_control(kind: int, flags: int, number: int, size: int) -> None:
     """Check the stream and size of a frame without data or headers, as RFC 9113 section 6 requires.
-    `last` is the highest stream that was opened. Raises: ConnectionFaultError."""
-    is_idle = number > last or not number % 2
+    Frames for a client's stream that was never opened are allowed, because gRPC's C core resets such
+    a stream if a call is cancelled at once. Raises: ConnectionFaultError."""
     if (
         kind == _PUSH
         or (kind in (_SETTINGS, _PING, _GOAWAY) and number)
         or (kind == _PRIORITY_FRAME and not number)
-        or (is_idle and (kind == _RESET or (kind == _WINDOW and number)))
+        or (not number % 2 and (kind == _RESET or (kind == _WINDOW and number)))
     ):
         raise ConnectionFaultError(_PROTOCOL_ERROR)
     if (
