@@ -306,6 +306,7 @@ class Daemon:
             cluster=self._links.cluster_id,
             pid=os.getpid(),
         )
+        self._node.on_progress = self._manager.alive  # a killed server would apply the same entry again
         self._manager.ready()
         clients_heard = True
         while self._stopping_since is None or not self._finished(self._stopping_since):

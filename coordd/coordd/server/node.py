@@ -90,6 +90,8 @@ class Node(Role):
         self.on_reads: Callable[[list[ReadReady]], None] = lambda ready: None
         self.on_configuration: Callable[[], None] = lambda: None
         self.on_leadership: Callable[[], None] = lambda: None
+        self.on_progress: Callable[[], None] = lambda: None
+        """Called regularly while one entry takes seconds to apply. It must not use this node."""
         self.on_fact = ports.on_fact
         self.on_machine: Callable[[], None] = lambda: None
         """Called after the state was replaced by a snapshot, or lost."""
@@ -274,6 +276,7 @@ class Node(Role):
         some: Iterable[tuple[Term, bytes]] = entries
         if len(entries) > 1:
             some = until(begin_slice(self._clock), self.machine.read_ahead(first, entries))
+        self.machine.on_progress = self.on_progress
         try:
             # Held changes are written to the disk together later. While the disk is full, nothing
             # is held, so that little space is needed at a time.

@@ -29,7 +29,7 @@ log, and the missing entries are applied again.
 
 import sqlite3
 import struct
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain
 from typing import NamedTuple, Self
 
@@ -146,6 +146,8 @@ class Machine(LeaderQuestions):
         """The committed digests of the tables, by name."""
         self.changes: set[Topic] = set()
         """Topics that the last `apply` has touched."""
+        self.on_progress: Callable[[], None] = lambda: None
+        """Called regularly during a command that takes seconds. It must not use the state."""
 
     @classmethod
     def open(
@@ -195,7 +197,7 @@ class Machine(LeaderQuestions):
         if first != self.applied + 1:
             invariant(False, "the log is applied in order", first=first, applied=self.applied)
         rows = self._rows
-        rows.changes = set()
+        rows.changes, rows.on_progress = set(), self.on_progress
         applied = self._attempt(first, entries, held)
         self.changes = rows.changes
         if rows.prefix_indexes.known:

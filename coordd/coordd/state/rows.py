@@ -5,7 +5,7 @@ and call `rows.touch("nodes")`, for example, to wake who watches the list of nod
 """
 
 import sqlite3
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cached_property
 from typing import Any
@@ -79,6 +79,8 @@ class Rows(Tables):
         """The cluster's servers, as the log has them so far."""
         self.next_due = NEVER
         """Before this state time nothing becomes due. It may be too early, never too late."""
+        self.on_progress: Callable[[], None] = lambda: None
+        """See `Machine.on_progress`."""
 
     def cluster_id(self) -> str:
         return self.configuration.cluster_id if self.configuration is not None else ""

@@ -68,6 +68,15 @@ def test_lease_with_the_longest_ttl_ends_with_its_keys() -> None:
     assert read(world, ReadRange("", "")).count == 0
 
 
+def test_large_deletion_reports_progress() -> None:
+    world, remaining = with_history(), list[int]()
+    put_all(world, [b"%d" % number for number in range(1_100)])
+    world.machine.on_progress = lambda: remaining.append(world.machine.row_counts["kv"])
+    world.run(KvChange(DeleteRange("", "")))
+    assert (remaining, world.machine.row_counts["kv"]) == ([76], 0)
+    assert world.machine.verify()
+
+
 def test_sqlite_error_during_a_listing_is_a_storage_error() -> None:
     with pytest.raises(StorageError, match="table kv"):
         list(with_history().machine._rows.kv.iterate("SELECT 1 FROM missing", ()))
