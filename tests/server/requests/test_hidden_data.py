@@ -81,6 +81,8 @@ QUERIES: tuple[q.Query, ...] = (
     q.ListServices(),
     q.ListServices(node_meta=(("rack", "a"),)),
     q.ListServices(troubles=True),
+    q.ListServices(instances=True),
+    q.ListServices(instances=True, node_meta=(("rack", "a"),)),
     q.ServiceHealth("open"),
     q.ServiceHealth("open", after=""),
     q.ServiceHealth("hid0"),
