@@ -188,6 +188,9 @@ class Discovery(RuleBasedStateMachine):
         for key, shown in self.catalog.items():
             old, wanted = before.get(key), expected.get(key)
             is_changed = old is None or old[:2] != shown[:2]
+            if self.cluster.denied and old is not None:
+                # Further checks are harmless, and may come one by one while another is denied.
+                is_changed = old.definition != shown.definition or not old.check_ids <= shown.check_ids
             # A denied service can't get its results, nor can the node get a check that moves away from it.
             status = "own_status" if self.cluster.denied else "status"
             if is_changed or severity(getattr(shown, status)) < severity(getattr(old, status)):
