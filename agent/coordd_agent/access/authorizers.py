@@ -266,6 +266,7 @@ class Authorizers:
         try:
             return await self._resolved(token, "stale")
         except DeniedError as unknown:
+            self._valid.remove(token_key(token))  # requests must not fall back on it while the leader is slow
             try:
                 return await self._resolved(token, "default")
             except CoorddError:

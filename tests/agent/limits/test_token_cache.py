@@ -11,6 +11,7 @@ import pytest
 
 from coordd.client import Ask
 from coordd.errors import BusyError, DeniedError, NoLeaderError
+from coordd.messages.client import Read
 from coordd.messages.command import AclBootstrap
 from coordd_agent.access import authorizers as authorizers_module
 from coordd_agent.access.authorizers import Authorizers
@@ -149,3 +150,29 @@ def test_certificate_needs_exactly_one_common_name(names: list[str], user: str) 
     certificate = {"subject": [(("commonName", name),) for name in names]}
     transport = SimpleNamespace(get_extra_info=lambda name: SimpleNamespace(getpeercert=lambda: certificate))
     assert common_name(cast(Any, transport)) == user
+
+
+async def test_deleted_token_is_refused_while_the_leader_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(authorizers_module, "CHANGED_WAIT_S", 0.0)
+    cluster = PausableCluster()
+    authorizers = Authorizers(cluster)
+    await authorizers.of("root")
+    leader_asked, leader_timed_out = asyncio.Event(), asyncio.Event()
+
+    async def ask(ask: Ask[Any]) -> Any:
+        if isinstance(ask.body, Read) and ask.body.consistency == "stale":
+            raise DeniedError("ACL token not found")
+        leader_asked.set()
+        await leader_timed_out.wait()
+        raise NoLeaderError("no leader")
+
+    monkeypatch.setattr(cluster, "ask", ask)
+    authorizers.forget()
+    first = asyncio.ensure_future(authorizers.of("root"))
+    await leader_asked.wait()
+    second = asyncio.ensure_future(authorizers.of("root"))
+    await asyncio.wait([second], timeout=0.05)
+    leader_timed_out.set()
+    await asyncio.gather(first, return_exceptions=True)
+    with pytest.raises(DeniedError):
+        await second
