@@ -19,7 +19,7 @@ from typing import Any, NamedTuple, TypeAlias, TypeVar
 from coordd.access.authorizer import ALLOW_ALL
 from coordd.client import request_types
 from coordd.errors import CoorddError, InvalidError, NoLeaderError, TimedOutError
-from coordd.messages.client import Body, Read, ReadResult, ReplyBody, Write, Written
+from coordd.messages.client import Body, Read, ReadResult, ReplyBody, Servers, ServersRequest, Write, Written
 from coordd.messages.command import Failure
 from coordd.messages.local import LocalBody
 from coordd.messages.query import Query, ResolveToken
@@ -300,9 +300,15 @@ class Requests:
         return True
 
     async def _look(self) -> None:
-        """Ask a server for its index, which the first result of any subscription has. This one needs no permission."""
-        reached = None
-        with contextlib.suppress(CoorddError):
-            async with contextlib.aclosing(self._cluster.subscribe(ResolveToken(), token="")) as views:
-                reached = (await anext(views)).index
-        self._reached = reached
+        try:
+            self._reached = await self._applied_index()
+        except CoorddError:
+            self._reached = None
+
+    async def _applied_index(self) -> Index | None:
+        """Return a server's applied index, or None if it does not report one. This needs no permission."""
+        if isinstance(self._cluster, Distant):  # remote views carry only the index of their own result
+            state = request_types.expect(await self._cluster.request(ServersRequest(state=True)), Servers).state
+            return state.applied if state is not None else None
+        async with contextlib.aclosing(self._cluster.subscribe(ResolveToken(), token="")) as views:
+            return (await anext(views)).index

@@ -4,11 +4,12 @@ import asyncio
 import contextlib
 import hashlib
 
+import msgspec
 import pytest
 
 from coordd.errors import NoLeaderError, NoPathError
 from coordd.messages.acl import AclSetPolicy, AclSetToken, AclStart, Grants
-from coordd.messages.client import PROTOCOL_VERSION, Error, ServersRequest
+from coordd.messages.client import PROTOCOL_VERSION, Body, Error, ReplyBody, Servers, ServersRequest, ServerState
 from coordd.messages.codec import decode_reply
 from coordd.messages.command import AclBootstrap, KvPut, NodeStatus, Register, ServiceDefinition, SetNodeStatus
 from coordd.messages.copies import FollowKeys
@@ -16,6 +17,7 @@ from coordd.messages.datacenter import JoinDatacenter, ServerElsewhere
 from coordd.messages.local import LocalRequest, RegisterService, SetMaintenance, encode_local_request
 from coordd_agent.cluster.distant import JoinedServers, follow
 from coordd_agent.http.routes import ENDPOINTS
+from coordd_agent.requests import routing
 from tests.access import doors
 from tests.agent.fakes import eventually
 from tests.agent.http.served import Served, StateCluster
@@ -197,3 +199,35 @@ async def test_another_datacenter_judges_nothing_on_this_host(served: Served, ha
             assert got.status == 403, endpoint.path
     assert served.agent.registry.registered == before
     assert served.agent.told.told == []
+
+
+class RemoteCluster(StateCluster):
+    """Reports its applied index, as a server does."""
+
+    async def _reply(self, body: Body, token: str) -> ReplyBody:
+        reply = await super()._reply(body, token)
+        if body == ServersRequest(state=True) and isinstance(reply, Servers):
+            return msgspec.structs.replace(reply, state=ServerState(1, self.world.machine.applied, 0, False))
+        return reply
+
+
+async def test_remote_blocking_read_waits_with_the_newer_index_of_another_key(
+    served: Served, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(routing, "LAG_S", 0.0)
+    there = served.cluster.joined["dc2"] = RemoteCluster()
+    await there.apply(KvPut("a", b"1"))
+    await there.apply(KvPut("b", b"1"))
+    index = (await served.get("/v1/kv/b?dc=dc2")).index
+    waiting = asyncio.ensure_future(served.get(f"/v1/kv/a?dc=dc2&raw&index={index}&wait=1m"))
+    for _ in range(1000):  # the fake cluster does no I/O, so an early response arrives within these turns
+        await asyncio.sleep(0)
+    await there.apply(KvPut("a", b"2"))
+    assert (await waiting).body == b"2"
+
+
+async def test_remote_blocking_read_returns_for_an_index_of_a_lost_cluster(served: Served) -> None:
+    there = served.cluster.joined["dc2"] = RemoteCluster()
+    await there.apply(KvPut("a", b"1"))
+    response = await asyncio.wait_for(served.get("/v1/kv/a?dc=dc2&raw&index=1000000&wait=5m"), 30)
+    assert response.body == b"1"
