@@ -6,6 +6,7 @@ only if it leads to a server's host or to this host. With TLS the client verifie
 """
 
 from collections.abc import Callable, Collection, Iterable
+from ipaddress import ip_address
 from typing import NamedTuple
 from urllib.parse import urlsplit
 
@@ -76,8 +77,17 @@ def usable_peers(
     """Return the endpoints that a client can reach and trust. Those on servers' hosts come first."""
 
     def is_usable(peer: Peer) -> bool:
-        if is_local_only(peer.host):
-            return is_local_client
-        return not has_access_control or peer.url.startswith("https:") or peer.host in server_hosts
+        if is_local_only(peer.host) and not is_local_client:
+            return False
+        is_trusted_host = peer.host in server_hosts or _is_loopback(peer.host)
+        return not has_access_control or peer.url.startswith("https:") or is_trusted_host
 
     return sorted(filter(is_usable, peers), key=lambda peer: (peer.host not in server_hosts, peer.node))
+
+
+def _is_loopback(host: str) -> bool:
+    """Return whether this is certainly the client's own host. A link-local address may be a neighbor's."""
+    try:
+        return ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
