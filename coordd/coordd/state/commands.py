@@ -157,7 +157,7 @@ class Commands:
             return Done(self._rows.index, ok=False)
         return self._apply[type(command)](self._rows, command)
 
-    def refusal(self, command: Command) -> Refused | None:
+    def refusal(self, command: Command, date: int) -> Refused | None:
         """Return the error of a command that needs no permission, if it is sure to be refused. Such
         a command must not get into the log, which strangers could fill."""
         try:
@@ -166,7 +166,7 @@ class Commands:
             elif isinstance(command, access.AclEnrol):
                 enrolment.demand_join_token(self._rows, command)
             elif isinstance(command, datacenter.JoinDatacenter) and command.secret:
-                datacenters.demand_joinable(self._rows, command)
+                datacenters.demand_joinable(self._rows, command, date)
         except Refused as refused:
             return refused
         return None

@@ -409,9 +409,10 @@ class Machine(LeaderQuestions):
         """Return whether the command closes keys here that another datacenter writes."""
         return copies.begins(self._rows, command)
 
-    def refusal(self, command: Command) -> Failure | None:
-        """Return the failure that a command without permissions is sure to have, or None."""
-        refused = self._commands.refusal(command)
+    def refusal(self, command: Command, date: int = 0) -> Failure | None:
+        """Return the failure that a command without permissions is sure to have, or None. An
+        invitation that has expired at `date` is refused too."""
+        refused = self._commands.refusal(command, date)
         return refused.failure(self.applied) if refused is not None else None
 
     # --- the file ---------------------------------------------------------------------------------------------------

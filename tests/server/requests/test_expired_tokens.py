@@ -6,7 +6,8 @@ import pytest
 
 from coordd.messages import command as c
 from coordd.messages.acl import AclSetToken, Grants
-from coordd.messages.client import Read, ReadResult, Subscribe
+from coordd.messages.client import Read, ReadResult, Subscribe, Written
+from coordd.messages.datacenter import InviteDatacenter, JoinDatacenter, ServerElsewhere
 from coordd.messages.prepared_query import PreparedQuery, PutPreparedQuery
 from coordd.messages.query import Health, KvGet, ListTokens, ServiceHealth, Tokens
 from tests.server.conftest import MakeDesk
@@ -64,3 +65,11 @@ def test_prepared_query_stops_lending_an_expired_token(desk: Desk) -> None:
     desk.wall += 30
     desk.pass_time(0.1)
     assert instances() == 0
+
+
+@pytest.mark.parametrize(("downtime", "result"), [(0, c.Done), (3_600, c.Failure)])
+def test_invitation_that_expired_during_a_downtime_is_refused_at_once(desk: Desk, downtime: int, result: type) -> None:
+    desk.answer(write(InviteDatacenter(hashed("invitation"), int((desk.wall + 600) * 1e9))), token=ROOT)
+    desk.wall += downtime
+    join = JoinDatacenter("dc2", "c2", (ServerElsewhere("127.0.0.1:1", "k" * 40),), "dc1", secret=b"invitation")
+    assert type(expect(Written, desk.answer(write(join))).result) is result

@@ -222,7 +222,7 @@ class Writes:
             # There is no such session. It might just be under way, but not for a token that may
             # write nothing.
             return None if SOME_WRITE.permission.granted(authorizer) else wire.Written(Done(machine.applied))
-        if (refusal := machine.refusal(command)) is None:
+        if (refusal := machine.refusal(command, self._authority.date())) is None:
             return None
         return wire.Written(machine.clients.result_of(body.client, body.number) or refusal)
 

@@ -87,11 +87,15 @@ def _row_of(command: JoinDatacenter, created: int, modified: int) -> DatacenterR
     return DatacenterRow(command.name, command.cluster_id, servers, command.known_as, command.token, created, modified)
 
 
-def demand_joinable(rows: Rows, command: JoinDatacenter) -> DatacenterRow | None:
-    """Return what is known of the other cluster. Raises: Refused if it may not be joined like this."""
+def demand_joinable(rows: Rows, command: JoinDatacenter, clocks: int = 0) -> DatacenterRow | None:
+    """Return what is known of the other cluster. Before it proposes the command, the leader passes
+    the date of the `clocks`, which is ahead of the state's after a downtime. Raises: Refused if
+    the cluster may not be joined like this."""
     invitation = rows.invitations.get(_hashed(command.secret)) if command.secret else None
     if command.secret and (
-        invitation is None or invitation.expires <= date(rows) or invitation.used_by not in ("", command.cluster_id)
+        invitation is None
+        or invitation.expires <= max(date(rows), clocks)
+        or invitation.used_by not in ("", command.cluster_id)
     ):
         raise _unknown()
     check_name("datacenter name", command.name, strict=True, length=63)
