@@ -204,7 +204,7 @@ def _instances(rows: Rows, query: q.ServiceHealth, authorizer: Authorizer) -> tu
 def _visible_instances(rows: Rows, query: q.ServiceHealth, authorizer: Authorizer) -> list[ServiceRow]:
     text, values = visible.instances(authorizer, service="" if query.address or query.mesh else query.service)
     if query.address:
-        text, values = f"{text} AND +address = ?", (*values, query.address)
+        text, values = f"{text} AND address = ? AND address <> ''", (*values, query.address)
     elif query.mesh:
         details = "SELECT mesh_for FROM service_details WHERE node = services.node AND id = services.id"
         text, values = f"{text} AND ({details}) = ? COLLATE NOCASE", (*values, query.service)

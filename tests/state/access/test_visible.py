@@ -1,5 +1,6 @@
 """Selecting readable rows in SQL gives the same responses as reading all rows and filtering them."""
 
+import itertools
 import json
 from collections.abc import Iterator
 
@@ -131,6 +132,25 @@ def test_unhealthy_rows_between_readable_ranges_stay_hidden(
     troubles = catalog.get(q.ServiceNames, q.ListServices(troubles=True), token).troubles
     assert troubles is not None
     assert [one.name for one in troubles.nodes] == [one.name for one in troubles.services] == ["a", "b"]
+
+
+@pytest.mark.parametrize("query", [q.NodeCatalog("a"), q.ListChecks("a"), q.ServiceHealth("", address="10.0.0.9")])
+def test_query_for_one_node_or_address_reads_no_other_instances(catalog: World, query: q.Query) -> None:
+    token = authorizer_with({"node_prefix": {"": "read"}, "service_prefix": {"": "read", "z": "deny"}})
+
+    def count_instructions() -> int:
+        counter = itertools.count()
+        connection = catalog.machine._rows.connection
+        catalog.value(query, token)  # fills the caches
+        connection.set_progress_handler(lambda: next(counter) < 0, 1)
+        catalog.value(query, token)
+        connection.set_progress_handler(None, 0)
+        return next(counter)
+
+    before = count_instructions()
+    services = tuple(c.ServiceDefinition(f"web{number}", "web") for number in range(60))
+    catalog.done(c.Register("other", "10.0.0.2", services=services, external=True))
+    assert count_instructions() < before + len(services)
 
 
 def test_prefixes_of_a_transaction_read_only_their_own_ranges(catalog: World) -> None:

@@ -65,8 +65,8 @@ def instances(authorizer: Authorizer, node: str = "", service: str = "") -> Sql:
         return Sql(f"{source.text} WHERE name = ? COLLATE NOCASE", (*source.values, service))
     on_nodes = among("node", _nodes(authorizer, node))
     source = named(authorizer, "service", "services", "name")
-    # `IS TRUE` keeps SQLite from scanning all instances of each node.
-    test = "" if sees_all(authorizer, "service") else " IS TRUE"
+    # `IS TRUE` keeps SQLite from searching every range once for each node.
+    test = "" if node or sees_all(authorizer, "service") else " IS TRUE"
     return Sql(f"{source.text} WHERE ({on_nodes.text}){test}", (*source.values, *on_nodes.values))
 
 

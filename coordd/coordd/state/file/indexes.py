@@ -50,6 +50,7 @@ _INDEXES = (
     "CREATE INDEX IF NOT EXISTS kv_delays_by_time ON kv_delays (delayed_until)",
     "CREATE INDEX IF NOT EXISTS services_by_name ON services (name COLLATE NOCASE, node, id)",
     "CREATE INDEX IF NOT EXISTS services_by_name_and_node ON services (name COLLATE NOCASE, node COLLATE NOCASE)",
+    "CREATE INDEX IF NOT EXISTS services_by_node_and_name ON services (node, name COLLATE NOCASE)",
     "CREATE INDEX IF NOT EXISTS nodes_by_name ON nodes (node COLLATE NOCASE)",
     "CREATE INDEX IF NOT EXISTS nodes_by_id ON nodes (node_id)",
     "CREATE INDEX IF NOT EXISTS sessions_by_node_name ON sessions (node COLLATE NOCASE)",
@@ -57,6 +58,8 @@ _INDEXES = (
     "CREATE INDEX IF NOT EXISTS events_by_name ON events (name)",
     "CREATE INDEX IF NOT EXISTS all_prepared_queries_by_name ON prepared_queries (name COLLATE NOCASE)",
     "CREATE INDEX IF NOT EXISTS services_by_address ON services (address, node, id) WHERE address <> ''",
+    "CREATE INDEX IF NOT EXISTS services_by_address_and_name ON services (address, name COLLATE NOCASE)"
+    " WHERE address <> ''",
     "CREATE INDEX IF NOT EXISTS services_by_mesh ON service_details (mesh_for COLLATE NOCASE, node, id)",
     f"CREATE INDEX IF NOT EXISTS services_by_id ON services ({ANY_SPELLING})",
     f"CREATE INDEX IF NOT EXISTS checks_by_id ON checks ({ANY_SPELLING})",
