@@ -692,6 +692,18 @@ STORY += [  # from level 11 on, a lease may outlive a day, and transactions nest
     k.KvChange(reduce(lambda inner, _: k.Choice(success=(inner,)), range(8), k.Choice(success=(k.Put("deep", b""),)))),
     c.DestroySession(k.lease_session("11")),
 ]
+LENDING = PreparedQuery("web", "lending", token="t11")
+STORY += [  # from level 11 on, transactions read only readable keys within a budget, and failover needs the secret
+    c.KvPut("readable/a", b"shown"),
+    c.KvPut("readable/b", bytes(20_000)),
+    c.Transaction((c.Step(look=c.Look("key", "readable/", prefix=True)),), (("readable/", "readable/b"),)),
+    c.Transaction((c.Step(look=c.Look("key", "readable/b")),) * 128),
+    c.KvDeleteTree("readable/"),
+    a.AclSetToken("t11", b"\x1b" * 32),
+    PutPreparedQuery("q11", LENDING, secret_hash=b"\x1b" * 32),
+    PutPreparedQuery("q11", msgspec.structs.replace(LENDING, datacenters=("dc2",)), create=False, owner="t1"),
+    PutPreparedQuery("q11", msgspec.structs.replace(LENDING, ttl="5s"), create=False, owner="t1"),
+]
 LAST: list[c.Command] = [
     BelongTo("first", "c0", THERE, "recorded", "token"),
     BelongTo("first", "c0", THERE, "recorded", "token"),
