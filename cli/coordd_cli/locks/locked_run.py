@@ -8,7 +8,7 @@ import threading
 import time
 from collections.abc import Iterator, Mapping
 from types import FrameType
-from typing import TYPE_CHECKING, NoReturn
+from typing import TYPE_CHECKING
 
 import typer
 
@@ -36,10 +36,14 @@ _LONGEST_SILENCE_SECONDS = 60.0
 
 
 class _Interrupted(BaseException):
-    """A signal has ended the wait for the lock, or the command."""
+    """A signal has interrupted the wait for the lock."""
 
     def __init__(self, number: int) -> None:
         self.number = number
+
+
+class _CommandKilled(_Interrupted):
+    """A signal to this process has killed the command."""
 
 
 def run_locked(
@@ -49,8 +53,9 @@ def run_locked(
     `environment` is added to this process's own. `once` is the `turn` of `run_once`. Raises:
     LockLostError if the command was ended because the lock was lost, or could soon have been.
 
-    If a signal to this process ends the wait or kills the command, this process dies of the same
-    signal once the lock is released. systemd counts that as a clean stop, and a shell leaves its loop.
+    If a signal to this process kills the command, this process dies of the same signal once the lock
+    is released. systemd counts that as a clean stop, and a shell leaves its loop. A signal during the
+    wait gives the exit code 128 + number.
     """
     supervisor = Supervisor(arguments, {**os.environ, **environment}, min(GRACE_SHARE * ttl, LONGEST_GRACE_SECONDS))
     with handled(not_ignored(ENDING), _end_wait):
@@ -61,8 +66,10 @@ def run_locked(
                 return _run_and_release(call, held, supervisor, once)
         except _Interrupted as interrupt:
             _ignore_interrupts()
-            call.close()
-            _die_of(interrupt.number)
+            if isinstance(interrupt, _CommandKilled):
+                call.close()
+                _die_of(interrupt.number)
+            raise typer.Exit(128 + interrupt.number) from None
 
 
 def _run_and_release(call: Call, held: "Lock", supervisor: Supervisor, once: str) -> int:
@@ -91,7 +98,7 @@ def _run_and_release(call: Call, held: "Lock", supervisor: Supervisor, once: str
     if outcome.lock_lost:
         raise LockLostError(f"lock {held.name!r} was lost or could soon have been, so the command was ended: {why}")
     if outcome.status - 128 in outcome.interrupts:
-        raise _Interrupted(outcome.status - 128)
+        raise _CommandKilled(outcome.status - 128)
     return outcome.status
 
 
@@ -158,8 +165,8 @@ def _ignore_interrupts() -> None:
         signal.signal(number, signal.SIG_IGN)
 
 
-def _die_of(number: int) -> NoReturn:
+def _die_of(number: int) -> None:
+    """Kill this process with a signal. Returns only if the signal is blocked."""
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # SIGQUIT was meant for the command
     signal.signal(number, signal.SIG_DFL)
     signal.raise_signal(number)
-    raise typer.Exit(128 + number)  # the signal is blocked

@@ -167,10 +167,10 @@ def test_stop_by_systemd_is_clean_and_releases_the_lock(
     read_line(leader)
     standby = start(cleanup, elect, environment)
     wait_for_waiter(client)
-    for process in (standby, leader):
+    for process, status in ((standby, 128 + TERM), (leader, -TERM)):
         helpers = psutil.Process(process.pid).children(recursive=True)
         guarded.send_signal(TERM, [process.pid, *(helper.pid for helper in helpers)])
-        assert process.wait(60) == -TERM
+        assert process.wait(60) == status
         assert all(has_ended(helper.pid) for helper in helpers)
     client.lock("a", wait=0).acquire()
 

@@ -182,7 +182,7 @@ def test_a_signal_while_waiting_gives_up_the_place(
 
     wait_for(lambda: waiting() == 1)
     waiter.terminate()
-    assert waiter.wait(60) == -signal.SIGTERM
+    assert waiter.wait(60) == 128 + signal.SIGTERM
     assert waiting() == 0
 
 
