@@ -720,7 +720,7 @@ def test_a_command_of_the_largest_size_may_grow_by_what_the_leader_adds(guarded:
     """The owner of the session."""
 
     def sized(last: int) -> Write:
-        values = bytes(MAX_VALUE_BYTES), bytes(MAX_VALUE_BYTES), bytes(last)
+        values = bytes(MAX_VALUE_BYTES), bytes(MAX_VALUE_BYTES), bytes(100_000), bytes(last)
         puts = (c.Step(change=c.KvPut(f"k{number}", value)) for number, value in enumerate(values))
         return write(c.Transaction((c.Step(change=c.CreateSession("new", "n1", node_checks=())), *puts)))
 
