@@ -21,7 +21,7 @@ from coordd.messages.local import (
 )
 from coordd.messages.query import Catalog, CatalogEntry, CheckInfo, Checks, Registered
 from coordd.places import OF_TOKEN, RESERVED, OverShareError
-from coordd_agent.cluster.server_instances import SERVERS
+from coordd.services.server_instances import SERVERS
 from coordd_agent.services.registrar import Change
 from coordd_agent.services.registrations import MAX_CHECKS, MAX_SERVICES, Registrations, unknown_check, unknown_service
 

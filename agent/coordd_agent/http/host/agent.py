@@ -11,12 +11,12 @@ from coordd.messages.client import Read, ReadResult, ServerInfo, Servers, Server
 from coordd.messages.command import Deregister
 from coordd.messages.query import Checks, ListChecks, ListNodes, NodeInfo, Nodes
 from coordd.services.check_kinds import NODE_CHECK
+from coordd.services.server_instances import CONSUL_VERSION, PROTOCOL
 from coordd.settings.config import split_address, split_host_port
 from coordd.types import server_name
 from coordd.version import version
 from coordd_agent.access.local_rights import demand_change, may_see_node
 from coordd_agent.access.tokens import Use
-from coordd_agent.cluster.server_instances import CONSUL_VERSION, PROTOCOL
 from coordd_agent.host import describe_host
 from coordd_agent.http.connection.reply import about_rights
 from coordd_agent.http.endpoint import Access, Answer, Endpoint, Json, Parameter, Request

@@ -20,8 +20,8 @@ from coordd.messages.client import (
 from coordd.messages.command import Done
 from coordd.messages.durations import format_duration
 from coordd.messages.usage import GetUsage, Usage
+from coordd.services.server_instances import CONSUL_VERSION
 from coordd.types import server_name
-from coordd_agent.cluster.server_instances import CONSUL_VERSION
 from coordd_agent.http import shapes
 from coordd_agent.http.endpoint import Access, Answer, Endpoint, Parameter, Request
 from coordd_agent.http.errors import HttpError

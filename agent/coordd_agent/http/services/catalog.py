@@ -25,9 +25,9 @@ from coordd.messages.query import (
     ServiceNames,
 )
 from coordd.services.check_kinds import RESERVED_CHECKS
+from coordd.services.server_instances import SERVERS
 from coordd_agent.access.local_rights import may_see_service
 from coordd_agent.catalog.node_ids import is_id, is_part_of_id, of_id
-from coordd_agent.cluster.server_instances import SERVERS
 from coordd_agent.http.connection.reply import TEXT, about_read
 from coordd_agent.http.endpoint import Access, Answer, Endpoint, Json, Read, Request
 from coordd_agent.http.errors import HttpError

@@ -5,7 +5,7 @@ import msgspec
 from coordd.messages.command import UpdateCoordinates
 from coordd.messages.coordinate import ORIGIN, Coordinate, coordinate_fault
 from coordd.messages.query import Coordinates, ListCoordinates
-from coordd_agent.cluster.server_instances import SERVERS
+from coordd.services.server_instances import SERVERS
 from coordd_agent.http.endpoint import ABSENT, Access, Answer, Endpoint, Json, Read, Request
 from coordd_agent.http.errors import HttpError
 from coordd_agent.http.services.server_service import entries

@@ -13,9 +13,9 @@ from coordd.messages.query import (
     ServiceInfo,
 )
 from coordd.services.check_kinds import NODE_CHECK
+from coordd.services.server_instances import SERVERS, host_of, server_entry
 from coordd.types import server_name
 from coordd_agent.access.local_rights import may_see_server
-from coordd_agent.cluster.server_instances import SERVERS, host_of, server_entry
 from coordd_agent.http.caller import Caller
 from coordd_agent.http.endpoint import Request
 from coordd_agent.requests.about_agent import AboutAgent

@@ -7,8 +7,8 @@ import pytest
 
 from coordd.messages.command import AclBootstrap, AclPutPolicy, AclPutToken, NodeStatus, Register, SetNodeStatus
 from coordd.messages.validation import MAX_OUTPUT
+from coordd.services.server_instances import CONSUL_VERSION
 from coordd_agent.catalog.locality import Location
-from coordd_agent.cluster.server_instances import CONSUL_VERSION
 from tests.agent.fakes import eventually
 from tests.agent.http.served import Served
 
