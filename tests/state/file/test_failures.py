@@ -226,3 +226,8 @@ def test_damage_met_while_a_batch_is_rolled_back_has_a_name(tmp_path: Path, dama
         connection.commit()
     with pytest.raises(DamagedError, match="the replicated state is damaged"):
         world.machine.apply(2, [(1, b"no entry")])
+
+
+def test_failed_select_over_several_tables_is_a_storage_error() -> None:
+    with pytest.raises(StorageError, match="the replicated state"):
+        World().machine._rows.look("SELECT * FROM missing_table", ())
