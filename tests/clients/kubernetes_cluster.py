@@ -282,14 +282,14 @@ class Operator:
         assert self.ctl("kv get limit") == "10"
 
     def work(self) -> None:
-        self.type("coordd on a cluster")
+        self.type("Run coordd on Kubernetes")
         self.ctl("services register web --port 80")
         self.ctl("kv put limit 10")
         self._replace_all()
         self._token = self.type("Access control", 'echo "$COORD_TOKEN"').splitlines()[-1]
         self._replace_all()
         self._roll_out()
-        self.type("Another secret", "kubectl rollout status daemonset/coordd-agent")
+        self.type("Rotate the secret", "kubectl rollout status daemonset/coordd-agent")
         self.demand_whole()
 
     def _roll_out(self) -> None:
@@ -311,7 +311,7 @@ class Operator:
             self._node.await_shell(told)
             self.ctl(self._node.shell(told))
         self._node.shell("kubectl rollout status statefulset/coordd")
-        self.type("More servers, and fewer")
+        self.type("Scaling")
         self.replace("coordd-1", "statefulset/coordd")
         assert self.ctl("operator raft list-peers").count("coordd-") == SERVERS
 

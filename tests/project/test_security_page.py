@@ -8,7 +8,7 @@ import pytest
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "SECURITY.md").read_text(encoding="utf-8")
 NAMED = sorted(set(re.findall(r"`(tests/[\w/]+\.py)(?:::(\w+))?`", PAGE)))
-HOLES = re.findall(r"^\| (.+) \| (.+) \| (.+) \|$", PAGE.partition("## Holes")[2], re.MULTILINE)[1:]
+HOLES = re.findall(r"^\| (.+) \| (.+) \| (.+) \|$", PAGE.partition("## Vulnerabilities")[2], re.MULTILINE)[1:]
 
 
 @pytest.mark.parametrize(("file", "name"), NAMED)

@@ -30,8 +30,8 @@ def current() -> dict[Path, str]:
     page = _replace(page, r"(?s)\| Field \| Option \|.*?(?=\n\n|\n*\Z)", "\n".join(_service_rows()))
     page = _replace(page, r"(?s)\| Setting \| Option \|.*?(?=\n\n|\n*\Z)", "\n".join(_check_rows()))
     *fields, last = (f"`{name}`" for name in ABOUT_HOST)
-    told = f"Checks with {', '.join(fields)} or {last} tell what the host has."
-    page = _replace(page, r"(?m)^Checks with .* tell what the host has\.$", told)
+    told = f"Checks with {', '.join(fields)} or {last} reveal host information."
+    page = _replace(page, r"(?m)^Checks with .* reveal host information\.$", told)
     return {PAGE: page, **example_files.current()}
 
 

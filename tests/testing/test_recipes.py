@@ -70,7 +70,7 @@ def until(what: str, look: Callable[[], object]) -> None:
 
 
 def test_a_nightly_job_is_done_once_though_its_host_dies(start: Start) -> None:
-    hosts = [start("A job that runs once") for _ in range(3)]
+    hosts = [start("Run a job once") for _ in range(3)]
     until("one working", lambda: any("working" in host.lines for host in hosts))
     worker = next(host for host in hosts if "working" in host.lines)
     worker.process.kill()
@@ -81,7 +81,7 @@ def test_a_nightly_job_is_done_once_though_its_host_dies(start: Start) -> None:
 
 
 def test_all_jobs_of_a_queue_are_done(start: Start, coordd_server: Cluster) -> None:
-    workers = [start("A queue of work") for _ in range(3)]
+    workers = [start("Work queue") for _ in range(3)]
     done = [line for worker in workers for line in worker.ended()]
     assert sorted(done) == ["nothing left"] * 3 + ["sending to Ann"] * 3
     with coordd_server.client(timeout=PATIENCE) as client:
@@ -89,10 +89,10 @@ def test_all_jobs_of_a_queue_are_done(start: Start, coordd_server: Cluster) -> N
 
 
 def test_a_barrier_opens_when_all_have_arrived(start: Start) -> None:
-    first = [start("A barrier", name) for name in ("a", "b")]
+    first = [start("Barrier", name) for name in ("a", "b")]
     until("two having begun", lambda: all(host.lines for host in first))
     assert [host.lines for host in first] == [["load"], ["load"]]
-    last = start("A barrier", "c")
+    last = start("Barrier", "c")
     assert [host.ended() for host in (*first, last)] == [["load", "check"]] * 3
 
 
@@ -115,10 +115,10 @@ def shared(hosts: list[Host]) -> bool:
 
 
 def test_shards_are_handed_over_and_taken_from_the_dead(start: Start) -> None:
-    hosts = [start("Shards")]
+    hosts = [start("Shard assignment")]
     until("one owner of all", lambda: shared(hosts))
     before = owned(hosts[0])
-    hosts += [start("Shards"), start("Shards")]
+    hosts += [start("Shard assignment"), start("Shard assignment")]
     until("three owners", lambda: shared(hosts))
     assert all(generation > before[shard] for host in hosts[1:] for shard, generation in owned(host).items())
     hosts.pop().process.kill()
