@@ -7,7 +7,7 @@ demo:
 test: install
 	.venv/bin/pytest -q -n 4 --dist loadgroup $(ARGS)
 
-# `pytest` alone takes the quick ones (tests/running/choice.py).
+# `pytest` alone takes the quick ones (tests/support/runner/selection.py).
 test-all: install
 	.venv/bin/pytest -q -n 4 --dist loadgroup tests $(ARGS)
 
@@ -29,14 +29,14 @@ check: | .venv/bin/lint-imports
 # Clusters that chance drives reach a branch without saying what it is for, so they do not count.
 coverage: | .venv/bin/lint-imports
 	.venv/bin/coverage erase
-	.venv/bin/coverage run -m pytest -q tests/raft tests/scenarios tests/state \
-		--ignore tests/raft/test_lab.py --ignore tests/raft/test_fuzzy.py $(ARGS)
+	.venv/bin/coverage run -m pytest -q tests/unit/raft tests/correctness/scenarios tests/unit/state \
+		--ignore tests/unit/raft/test_lab.py --ignore tests/unit/raft/test_fuzzy.py $(ARGS)
 	.venv/bin/coverage combine -q
 	.venv/bin/coverage report
 
 # Programs that others wrote for Consul and etcd; one of them: make clients ARGS=patroni
 clients: | .venv/bin/lint-imports
-	.venv/bin/python -m tests.clients $(ARGS)
+	.venv/bin/python -m tests.compat.clients $(ARGS)
 
 format: | .venv/bin/lint-imports
 	.venv/bin/ruff check --select I --fix
@@ -47,10 +47,10 @@ bench: | .venv/bin/lint-imports
 	.venv/bin/python -m tests.bench.writes $(ARGS)
 
 sim: | .venv/bin/lint-imports
-	.venv/bin/python -m tests.sim $(ARGS)
+	.venv/bin/python -m tests.correctness.sim $(ARGS)
 
 screenshots: | .venv/bin/lint-imports
-	.venv/bin/python -m tests.page.screenshots
+	.venv/bin/python -m tests.e2e.ui.screenshots
 
 .venv/bin/lint-imports:
 	$(MAKE) dev

@@ -1,7 +1,7 @@
-"""Makes `coordd.client.with_threads` from `coordd.client.with_tasks` whenever the package is installed or built.
+"""Makes `coordd.client._sync` from `coordd.client._async` whenever the package is installed or built.
 
 What a program calls is written once, as coroutines. Only words are replaced, so that the blocking form reads like its
-source, and whoever debugs it sees real code. After a change of `with_tasks`, `make dev` or `python build_hook.py` makes it
+source, and whoever debugs it sees real code. After a change of `_async`, `make dev` or `python build_hook.py` makes it
 anew.
 """
 
@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 CLIENT = Path(__file__).parent / "coordd" / "coordd" / "client"
-SOURCE, TWIN = CLIENT / "with_tasks", CLIENT / "with_threads"
+SOURCE, TWIN = CLIENT / "_async", CLIENT / "_sync"
 WRITTEN_TWICE = {"__init__.py", "shell.py"}
 """By hand, in both packages."""
 
@@ -28,16 +28,16 @@ WORDS = (
     (r"\baclosing\b", "closing"),
     (r"\banext\b", "next"),
     (r"\bAsync(?=[A-Z])", ""),
-    (r"\bwith_tasks\b", "with_threads"),
+    (r"\b_async\b", "_sync"),
 )
 
 
 def blocking(path: Path) -> str:
-    """Return the blocking form of a module of `with_tasks`."""
+    """Return the blocking form of a module of `_async`."""
     text = path.read_text(encoding="utf-8")
     for pattern, replacement in WORDS:
         text = re.sub(pattern, replacement, text)
-    return f"# Made from with_tasks/{path.name} by build_hook.py.\n{text}"
+    return f"# Made from _async/{path.name} by build_hook.py.\n{text}"
 
 
 def make() -> None:
@@ -54,4 +54,4 @@ else:
     class Hook(BuildHookInterface[Any]):
         def initialize(self, version: str, build_data: dict[str, Any]) -> None:
             make()
-            build_data["artifacts"].append("coordd/coordd/client/with_threads/*.py")
+            build_data["artifacts"].append("coordd/coordd/client/_sync/*.py")

@@ -13,7 +13,7 @@ NEXT = "0.2.0"
 DEV = ".dev"
 ROOT = Path(__file__).parent
 PACKAGED = ("coordd", "agent", "cli", "systemd", "pyproject.toml", "build_hook.py")
-MADE = ROOT / "coordd" / "coordd" / "client" / "with_threads"
+MADE = ROOT / "coordd" / "coordd" / "client" / "_sync"
 """The build makes it from the rest."""
 
 

@@ -6,13 +6,13 @@ from collections.abc import Generator
 
 import pytest
 
-from tests.running import allowed_skips
-from tests.running.choice import leave_out
-from tests.running.examples import take_examples
-from tests.running.installed_copy import find_difference
-from tests.running.left_behind import LeftBehind
-from tests.running.needs import skip_without
-from tests.sim.part import parse_part
+from tests.correctness.sim.part import parse_part
+from tests.support.runner import allowed_skips
+from tests.support.runner.examples import take_examples
+from tests.support.runner.installed_copy import find_difference
+from tests.support.runner.left_behind import LeftBehind
+from tests.support.runner.needs import skip_without
+from tests.support.runner.selection import leave_out
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

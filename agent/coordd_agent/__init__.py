@@ -5,7 +5,7 @@ HTTP requests of its programs.
   produce.
 - `catalog/` copies them to the cluster's catalog.
 - `cluster/` reads from the cluster, and keeps what this host uses up to date.
-- `dns/`, `http/` and `etcd/` answer programs; `requests/` and `access/` decide who answers, and who
+- `dns/`, `consul/` and `etcd/` answer programs; `requests/` and `access/` decide who answers, and who
   may ask.
 
 `agent.py` creates all parts and connects them.

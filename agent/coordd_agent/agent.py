@@ -13,54 +13,54 @@ from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import replace
 
 from coordd.access.host_proofs import proofs_of_host
+from coordd.backoff import Pause
 from coordd.client.aio import AsyncClient
 from coordd.errors import CoorddError, InUseError
 from coordd.messages.client import AgentBeat, ServerInfo, Servers, ServersRequest
 from coordd.messages.command import AgentRun
 from coordd.messages.query import Checks, ListChecks, QueryResult, ResolveToken, TokenRules
-from coordd.pause import Pause
 from coordd.processes.audit_file import open_audit
 from coordd.types import Index, server_name
 from coordd_agent import etcd
 from coordd_agent.access.authorizers import Authorizers
 from coordd_agent.access.enrolment import Enrolment
-from coordd_agent.access.local_rights import may_see_server
+from coordd_agent.access.local_permissions import may_see_server
 from coordd_agent.access.tokens import OwnToken, Tokens
+from coordd_agent.catalog.anti_entropy import Syncer
+from coordd_agent.catalog.diff import LocalNode
 from coordd_agent.catalog.heartbeats import Beats
 from coordd_agent.catalog.host import Host
 from coordd_agent.catalog.locality import here_of, inherited
 from coordd_agent.catalog.overlay import LocalOverlay
-from coordd_agent.catalog.sync import LocalNode
-from coordd_agent.catalog.syncer import Syncer
 from coordd_agent.cluster.cache import Cache
 from coordd_agent.cluster.client import first_servers
-from coordd_agent.cluster.distant import AnyQuery
-from coordd_agent.cluster.last_known import LastKnown
+from coordd_agent.cluster.disk_cache import LastKnown
 from coordd_agent.cluster.relay import Relay
+from coordd_agent.cluster.remote import AnyQuery
 from coordd_agent.cluster.subscriptions import Subscriptions
+from coordd_agent.consul.application import Application
+from coordd_agent.consul.routes import Routes
 from coordd_agent.dns.names import names_of_node
 from coordd_agent.dns.resolver import Resolver
 from coordd_agent.dns.server import DnsServer, bind
-from coordd_agent.faults import contained
-from coordd_agent.http.application import Application
-from coordd_agent.http.audit import Audit, Audited
-from coordd_agent.http.connection.browsers import Browsers
-from coordd_agent.http.connection.protocol import Answers
-from coordd_agent.http.connection.rates import Rates
-from coordd_agent.http.connection.server import HttpServer
-from coordd_agent.http.connection.server import bind as bind_http
-from coordd_agent.http.connection.tls import Certificates
-from coordd_agent.http.routes import Routes
+from coordd_agent.httpserver.audit import Audit, Audited
+from coordd_agent.httpserver.cross_origin import Browsers
+from coordd_agent.httpserver.protocol import Answers
+from coordd_agent.httpserver.rate_limit import Rates
+from coordd_agent.httpserver.server import HttpServer
+from coordd_agent.httpserver.server import bind as bind_http
+from coordd_agent.httpserver.tls import Certificates
 from coordd_agent.info import Figures
+from coordd_agent.internal_errors import contained
 from coordd_agent.log_monitor import RecentLog
-from coordd_agent.requests.about_agent import AboutAgent
+from coordd_agent.requests.agent_info import AboutAgent
 from coordd_agent.requests.control import Control
 from coordd_agent.requests.datacenters import Datacenters
+from coordd_agent.requests.dispatch import Requests
 from coordd_agent.requests.local import LocalSocket
 from coordd_agent.requests.local_requests import LocalRequests
-from coordd_agent.requests.routing import Requests
 from coordd_agent.services.container_engine import ContainerEngine
-from coordd_agent.services.keeper import Keeper
+from coordd_agent.services.persistence import Keeper
 from coordd_agent.services.registrar import CriticalServices, Registrar
 from coordd_agent.services.registry import Registry
 from coordd_agent.services.runner import CheckRunner

@@ -10,18 +10,18 @@ from coordd.messages.query import ListNodes, NodeCatalog, ServiceHealth
 from coordd.version import version
 from coordd_agent.access.enrolment import Enrolment
 from coordd_agent.access.tokens import OwnToken
+from coordd_agent.catalog.anti_entropy import Syncer
 from coordd_agent.catalog.heartbeats import Beats
-from coordd_agent.catalog.syncer import Syncer
 from coordd_agent.cluster.cache import Cache
 from coordd_agent.cluster.client import ClusterClient
-from coordd_agent.cluster.distant import AnyQuery, DistantQuery
+from coordd_agent.cluster.remote import AnyQuery, DistantQuery
 from coordd_agent.cluster.subscriptions import Subscriptions
 from coordd_agent.dns.resolver import Resolver
 from coordd_agent.dns.server import DnsServer
-from coordd_agent.faults import FAULTS
-from coordd_agent.http.connection.tls import Certificates
+from coordd_agent.httpserver.tls import Certificates
+from coordd_agent.internal_errors import FAULTS
 from coordd_agent.limits import REFUSALS
-from coordd_agent.requests.routing import Requests
+from coordd_agent.requests.dispatch import Requests
 from coordd_agent.services.registry import Registry
 from coordd_agent.settings import DnsSettings
 

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import Any
 
 from coordd.errors import BusyError
-from coordd.places import Caller, Places
+from coordd.quotas import Caller, Places
 
 log = logging.getLogger(__name__)
 

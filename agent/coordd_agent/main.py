@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING
 from coordd.errors import ConfigError, CoorddError, InUseError, StorageError
 from coordd.processes.log_output import open_log, write_in_background
 from coordd.processes.process import begin, collect_seldom
-from coordd.processes.service_manager import ServiceManager
+from coordd.processes.sd_notify import ServiceManager
 from coordd.settings.environment import AGENT, is_given, unknown_variables
 from coordd.version import ShowVersion
 

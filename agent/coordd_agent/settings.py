@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from coordd.processes.audit_file import AuditSettings
-from coordd.processes.data_folder import AGENT, find_data
+from coordd.processes.data_dir import AGENT, find_data
 from coordd.services.check_kinds import ABOUT_HOST, CheckTable
 from coordd.services.service import SERVICE
 from coordd.settings.config import (

@@ -14,7 +14,7 @@ from coordd.settings.environment import AGENT, load_settings
 from coordd_agent.access.tokens import Tokens
 from coordd_agent.catalog.locality import here_of
 from coordd_agent.dns.resolver import Resolver
-from coordd_agent.http.connection.tls import Certificates
+from coordd_agent.httpserver.tls import Certificates
 from coordd_agent.services.registrations import NO_REGISTRATIONS, apply_files
 from coordd_agent.services.services_files import definition_files, read_all
 from coordd_agent.settings import AgentSettings, TlsSettings

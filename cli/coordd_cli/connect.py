@@ -26,13 +26,13 @@ from coordd.messages.command import Command
 from coordd.messages.groups import GroupInfo
 from coordd.messages.local import ListLocalServices, LocalBody
 from coordd.messages.query import Catalog, Query, Registered, RegisteredService
-from coordd.names.resolver import look_up
+from coordd.resolver.hosts import look_up
 from coordd_cli.settings import DEFAULT_HTTP, CliSettings, Resolved, default_agent_socket
 
 if TYPE_CHECKING:
     from concurrent.futures import Future
 
-    from coordd.client.over_http import HttpClient, Tls
+    from coordd.client.http_client import HttpClient, Tls
 
 T = TypeVar("T")
 
@@ -153,7 +153,7 @@ def version_of(server: ServerInfo, answers: Mapping[str, Info]) -> str:
 
 
 def tls_of(given: CliSettings) -> "Tls":
-    from coordd.client.over_http import Tls
+    from coordd.client.http_client import Tls
 
     return Tls(
         given.http_ca_file,
@@ -168,7 +168,7 @@ def tls_of(given: CliSettings) -> "Tls":
 def _client(resolved: Resolved) -> "Client | HttpClient":
     timeout, token, there = resolved.settings.timeout_s, resolved.read_token(), resolved.settings.datacenter
     if resolved.over_http:
-        from coordd.client.over_http import HttpClient
+        from coordd.client.http_client import HttpClient
 
         given = resolved.settings
         return HttpClient(

@@ -12,8 +12,8 @@ import typer
 
 from coordd.processes.process import begin
 from coordd_cli.call import AGENT, CONSISTENCY, DATACENTER, OUTPUT, SERVERS, TIMEOUT, TOKEN_FILE, remember_options
-from coordd_cli.words.completion import COMPLETE
-from coordd_cli.words.tree import CommandTree
+from coordd_cli.parsing.completion import COMPLETE
+from coordd_cli.parsing.tree import CommandTree
 
 _UNWRITTEN = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO)
 

@@ -20,7 +20,7 @@ from dataclasses import dataclass, fields, replace
 from pathlib import Path
 from typing import Any
 
-from coordd.access.token_text import read_secret, secret_of
+from coordd.access.token_file import read_secret, secret_of
 from coordd.processes.file_access import exists
 from coordd.settings.config import (
     ADDRESS,

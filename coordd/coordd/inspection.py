@@ -17,7 +17,7 @@ from typing import Any
 from sqlite_utils import Database
 
 from coordd.errors import BusyError, ConfigError, DamagedError, InvalidError, NotFoundError, TimedOutError
-from coordd.processes.data_folder import SERVER
+from coordd.processes.data_dir import SERVER
 from coordd.processes.file_access import exists, is_folder
 from coordd.server.requests.log_text import log_record
 from coordd.storage.examine import HIGH_WATER

@@ -54,10 +54,10 @@ class Member(msgspec.Struct, frozen=True):
     2 on. An unset value is not encoded: servers of all versions compare their states."""
     next_key: str | msgspec.UnsetType = msgspec.UNSET
     """The server's next public key, accepted beside `public_key`
-    (`server/members/key_rotation.py`). Never empty, and never set below feature level 2. An unset
+    (`server/peers/key_rotation.py`). Never empty, and never set below feature level 2. An unset
     value is not encoded, as for `standby`."""
     admitted: Literal[True] | msgspec.UnsetType = msgspec.UNSET
-    """The leader admitted this server by itself (`server/leader/admission.py`), from level 7 on."""
+    """The leader admitted this server by itself (`server/leader/auto_join.py`), from level 7 on."""
 
     @property
     def name(self) -> str:

@@ -15,8 +15,8 @@ from coordd.client import Client
 from tests.bench.growth import cpu_seconds
 from tests.bench.load import Load
 from tests.bench.writes import tokens
-from tests.integration.cluster import ServerCluster, ServerProcess
-from tests.integration.processes.test_connections import HALF_DONE, IDLE, half_done, idle, slowest
+from tests.e2e.cluster import ServerCluster, ServerProcess
+from tests.e2e.processes.test_connections import HALF_DONE, IDLE, half_done, idle, slowest
 
 STRETCH_S = 0.5
 

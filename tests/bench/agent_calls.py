@@ -40,6 +40,8 @@ from coordd.messages.query import KvGet, KvPair, KvPairs
 from coordd.transport.security import generate
 from coordd.types import make_server_id
 from coordd_agent.access.authorizers import Authorizers
+from coordd_agent.consul.application import Application
+from coordd_agent.consul.routes import Routes
 from coordd_agent.etcd.caller import Backend
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.connection.grpc import Calls
@@ -47,14 +49,12 @@ from coordd_agent.etcd.connection.http2 import Http2
 from coordd_agent.etcd.connection.server import METHODS
 from coordd_agent.etcd.connection.wire import Message
 from coordd_agent.etcd.protocol import value_of
-from coordd_agent.http.application import Application
-from coordd_agent.http.connection.protocol import Connection
-from coordd_agent.http.routes import Routes
-from coordd_agent.requests.about_agent import AboutAgent
-from coordd_agent.requests.routing import Requests
-from tests.agent.http.served import Served
+from coordd_agent.httpserver.protocol import Connection
+from coordd_agent.requests.agent_info import AboutAgent
+from coordd_agent.requests.dispatch import Requests
 from tests.bench.calls import Cost
 from tests.bench.grpc_calls import BEGINNING, headers_of, request
+from tests.unit.agent.consul.served import Served
 
 SERVER, KEY = "127.0.0.1:1", generate().public
 VALUE = bytes(256)

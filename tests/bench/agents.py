@@ -14,7 +14,7 @@ from coordd.client.blocking import Client
 from coordd.messages.command import CheckDefinition, CheckStatus, Register, ServiceDefinition
 from coordd.processes.children import Daemon, free_ports
 from coordd.testing.programs import LocalAgent
-from tests.integration.cluster import ServerCluster
+from tests.e2e.cluster import ServerCluster
 
 HOST = "127.0.0.1"
 

@@ -28,8 +28,8 @@ import psutil
 
 from coordd.processes.children import free_ports
 from tests.bench.etcd_api import SIDES
-from tests.clients.kubernetes_cluster import installed
-from tests.clients.packages import debian_program
+from tests.compat.clients.kubernetes_cluster import installed
+from tests.compat.clients.packages import debian_program
 
 TOKEN = "admin"
 OPTIONS = (

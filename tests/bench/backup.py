@@ -21,7 +21,7 @@ from coordd.client import Client, archives
 from coordd.client.aio import AsyncClient
 from coordd.errors import CoorddError
 from tests.bench.growth import cpu_seconds, in_parallel
-from tests.integration.cluster import ServerCluster
+from tests.e2e.cluster import ServerCluster
 
 MIB = 1024 * 1024
 TIMEOUT = 60.0

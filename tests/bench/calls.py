@@ -34,7 +34,7 @@ from coordd.messages.command import AclBootstrap, AclPutPolicy, AclPutToken, Com
 from coordd.messages.keyspace import SetHistory
 from coordd.messages.levels import SUPPORTED
 from coordd.processes.log_output import open_log
-from coordd.processes.service_manager import ServiceManager
+from coordd.processes.sd_notify import ServiceManager
 from coordd.server import daemon as daemons
 from coordd.server.settings import ServerSettings
 from coordd.settings.config import load
@@ -42,8 +42,8 @@ from coordd.transport.clients import Connection, Poller, open_context
 from coordd.transport.security import generate
 from coordd.transport.sockets import close_context
 from tests.bench.load import Updater, Watcher, Writer
-from tests.integration.cluster import ServerCluster
-from tests.sim.world import memory_folder
+from tests.correctness.sim.world import memory_folder
+from tests.e2e.cluster import ServerCluster
 
 OURS = str(Path(daemons.__file__).parents[1]) + "/"
 TICK = 0.005

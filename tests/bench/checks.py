@@ -20,7 +20,7 @@ from typing import Any
 import psutil
 
 from coordd.processes.children import free_ports
-from tests.agent.listening import answering
+from tests.unit.agent.listening import answering
 
 START_S = 30
 

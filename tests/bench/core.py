@@ -14,7 +14,7 @@ from coordd.raft.core import Raft
 from coordd.raft.output import Output, Role
 from coordd.raft.settings import RaftSettings
 from coordd.types import Base, HardState, LogSlice, ServerId
-from tests.raft.cluster import command, configuration, sid
+from tests.unit.raft.cluster import command, configuration, sid
 
 NAMES = "abc"
 

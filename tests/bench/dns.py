@@ -34,7 +34,7 @@ from coordd_agent.dns.resolver import Resolver
 from coordd_agent.dns.server import DnsServer, bind_pair
 from coordd_agent.main import loop_factory
 from coordd_agent.settings import DnsSettings
-from tests.agent.dns.catalog import HandmadeCatalog, node
+from tests.unit.agent.dns.catalog import HandmadeCatalog, node
 
 SERVERS = ("coordd-agent", "unbound")
 INSTANCES = 3

@@ -36,7 +36,7 @@ from coordd_agent.agent import Agent
 from coordd_agent.main import loop_factory
 from coordd_agent.settings import AgentSettings
 from tests.bench.agents import HOST, register
-from tests.integration.cluster import ServerCluster, ServerProcess, wait_for
+from tests.e2e.cluster import ServerCluster, ServerProcess, wait_for
 
 SECONDS_BETWEEN = 0.05
 

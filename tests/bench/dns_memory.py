@@ -14,7 +14,7 @@ from pathlib import Path
 import psutil
 
 from tests.bench.agents import addresses, agent, register, services_of
-from tests.integration.cluster import ServerCluster
+from tests.e2e.cluster import ServerCluster
 
 USED = 20
 

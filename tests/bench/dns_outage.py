@@ -15,7 +15,7 @@ import time
 from pathlib import Path
 
 from tests.bench.agents import HOST, address, addresses, agent, register, services_of
-from tests.integration.cluster import ServerCluster, wait_for
+from tests.e2e.cluster import ServerCluster, wait_for
 
 SERVICES, INSTANCES, NODES = 20, 3, 6
 MOST_S = 20.0

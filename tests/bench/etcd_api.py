@@ -19,8 +19,8 @@ from coordd_agent.etcd.connection import wire
 from tests.bench.etcd import PUT, RANGE, etcd_servers
 from tests.bench.grpc_calls import call, call_in_turns, follow
 from tests.bench.load import KEYS, VALUE_BYTES
-from tests.integration.agents import AgentProcess
-from tests.integration.cluster import ServerCluster
+from tests.e2e.agents import AgentProcess
+from tests.e2e.cluster import ServerCluster
 
 TRANSACTION, WATCH = "/etcdserverpb.KV/Txn", "/etcdserverpb.Watch/Watch"
 LISTED, AT_ONCE = 100, 50

@@ -27,8 +27,8 @@ from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.integration.cluster import PATIENCE, ServerCluster, ServerProcess, wait_for
-from tests.integration.writers import Writers, violations
+from tests.e2e.cluster import PATIENCE, ServerCluster, ServerProcess, wait_for
+from tests.e2e.writers import Writers, violations
 
 _DEFAULT = "[storage]\nreserve_mib = 64"
 """Clusters of tests hold less back."""

@@ -11,8 +11,8 @@ from pathlib import Path
 
 from coordd.client import Client
 from tests.bench.endurance import FEW_KEYS, PAUSE, outcome, start
-from tests.integration.agents import coordctl
-from tests.integration.groups.cluster import GroupCluster
+from tests.e2e.agents import coordctl
+from tests.e2e.groups.cluster import GroupCluster
 
 
 def main() -> None:

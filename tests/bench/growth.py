@@ -20,7 +20,7 @@ from coordd.client.aio import AsyncClient
 from coordd.errors import CoorddError
 from coordd.messages.command import AclPutPolicy, CheckDefinition, KvPut, Register, ServiceDefinition
 from coordd.messages.query import KvList, ListChecks, Query, ServiceHealth
-from tests.integration.cluster import ServerCluster
+from tests.e2e.cluster import ServerCluster
 
 AT_ONCE = 256
 TICKS = os.sysconf("SC_CLK_TCK")

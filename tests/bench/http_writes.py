@@ -22,9 +22,9 @@ import psutil
 
 from coordd.client import AsyncClient
 from tests.bench.load import KEYS, VALUE_BYTES
-from tests.beside.programs import consul
-from tests.integration.agents import AgentProcess
-from tests.integration.cluster import ServerCluster
+from tests.compat.differential.programs import consul
+from tests.e2e.agents import AgentProcess
+from tests.e2e.cluster import ServerCluster
 
 SCRIPT = f"""
 local value = string.rep("v", {VALUE_BYTES} - 12)

@@ -13,11 +13,11 @@ from typing import TypeVar
 
 import psutil
 
+from coordd.client._async.lock import AsyncLock
 from coordd.client.aio import AsyncClient
 from coordd.client.request_types import Ask
-from coordd.client.with_tasks.lock import AsyncLock
 from coordd.messages.query import ListLocks, Locks
-from tests.integration.cluster import ServerCluster
+from tests.e2e.cluster import ServerCluster
 
 T = TypeVar("T")
 

@@ -17,7 +17,7 @@ from typing import Any
 
 from tests.bench.etcd import etcd_servers, measure
 from tests.bench.writes import measure_once, tokens
-from tests.integration.cluster import ServerCluster
+from tests.e2e.cluster import ServerCluster
 
 
 def main() -> None:

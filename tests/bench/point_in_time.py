@@ -15,7 +15,7 @@ from coordd.backups.log_file import BackupLog, Start, log_of
 from coordd.backups.point_in_time import Moment, state_at
 from coordd.messages.command import KvPut, encode
 from coordd.messages.entry import CommandHeader, encode_command
-from coordd.state.backups.portions import Export
+from coordd.state.backups.export import Export
 from coordd.state.machine import Machine
 
 _PIECE = 1000

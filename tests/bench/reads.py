@@ -21,7 +21,7 @@ from tests.bench.etcd import PUT, RANGE, etcd_servers, field
 from tests.bench.grpc_calls import call_in_turns
 from tests.bench.load import KEYS, VALUE_BYTES
 from tests.bench.writes import tokens
-from tests.integration.cluster import ServerCluster
+from tests.e2e.cluster import ServerCluster
 
 SERIALIZABLE = b"\x38\x01"
 THEIRS = {"default": b"", "consistent": b"", "stale": SERIALIZABLE}

@@ -24,7 +24,7 @@ from coordd.errors import CoorddError
 from coordd.messages.command import KvPut, Step, Transaction
 from coordd.processes.children import clean_environment, program
 from coordd.testing.programs import LocalServer
-from tests.integration.cluster import wait_for
+from tests.e2e.cluster import wait_for
 
 KEYS_AT_ONCE = 60
 DELAY_MS = 20

@@ -3,7 +3,7 @@
 from tests.bench.calls import count
 
 LEADER, FOLLOWER = 248, 120
-"""Python functions for one write of one client; `docs/figures.md` has them too."""
+"""Python functions for one write of one client; `docs/benchmarks.md` has them too."""
 
 
 def test_a_write_calls_no_more_than_is_written_down() -> None:

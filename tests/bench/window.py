@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple
 
-from coordd.raft.window import Window
+from coordd.raft.flow_control import Window
 
 SECONDS = 25.0
 WARM_UP = 5.0

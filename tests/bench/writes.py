@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from coordd.messages.command import AclBootstrap, AclPutPolicy, AclPutToken
-from tests.integration.cluster import ServerCluster, ServerProcess, wait_for
+from tests.e2e.cluster import ServerCluster, ServerProcess, wait_for
 
 
 def main() -> None:

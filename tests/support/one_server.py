@@ -1,6 +1,6 @@
 """What a cluster of one server answers, by the real replicated state: without consensus, a disk or sockets.
 
-Doubles of a cluster are thin ways to it: `tests/agent/http/served.py` speaks like `AsyncClient`, `tests/cli/small_cluster.py`
+Doubles of a cluster are thin ways to it: `tests/unit/agent/consul/served.py` speaks like `AsyncClient`, `tests/unit/cli/small_cluster.py`
 has real sockets.
 """
 
@@ -46,8 +46,8 @@ from coordd.server.requests.logins import login_command
 from coordd.state.access.scopes import narrowed
 from coordd.state.keys.transactions import visible
 from coordd.types import make_server_id
-from tests.state.backups.exported import export_of
-from tests.state.world import World
+from tests.unit.state.backups.exported import export_of
+from tests.unit.state.world import World
 
 
 class OneServer:

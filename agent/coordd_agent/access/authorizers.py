@@ -22,9 +22,9 @@ from coordd.client import request_types
 from coordd.errors import BusyError, CoorddError, DeniedError, NoLeaderError
 from coordd.messages.client import Consistency, Read, ReadResult
 from coordd.messages.query import ResolveToken, TokenRules
-from coordd.places import Accepted, token_key
+from coordd.quotas import Accepted, token_key
 from coordd_agent.cluster.client import ClusterClient
-from coordd_agent.faults import answerable
+from coordd_agent.internal_errors import answerable
 from coordd_agent.limits import record_refusal
 
 KEPT_S = 5.0

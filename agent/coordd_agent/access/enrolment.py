@@ -13,13 +13,13 @@ from collections.abc import Callable
 from pathlib import Path
 
 from coordd.access.sealing import hash_of
-from coordd.access.token_text import read_secret
+from coordd.access.token_file import read_secret
+from coordd.backoff import Pause
 from coordd.client import request_types
 from coordd.errors import ConfigError, ConflictError, CoorddError, DeniedError
 from coordd.messages.acl import AclEnrol
 from coordd.messages.client import Read, ReadResult
 from coordd.messages.query import ResolveToken, TokenRules
-from coordd.pause import Pause
 from coordd.processes.file_access import exposure
 from coordd_agent.cluster.client import ClusterClient, understood
 from coordd_agent.services.store import read_small, write_durably

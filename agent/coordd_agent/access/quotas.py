@@ -10,7 +10,7 @@ from collections import OrderedDict
 from collections.abc import Container, Hashable
 
 from coordd.errors import BusyError, TimedOutError
-from coordd.places import OF_HOST, OF_TOKEN, Caller, Held, OverShareError, Places, Share
+from coordd.quotas import OF_HOST, OF_TOKEN, Caller, Held, OverShareError, Places, Share
 from coordd_agent.access.authorizers import Authorizers
 from coordd_agent.limits import record_refusal
 

@@ -7,10 +7,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Literal, TypeAlias
 
-from coordd.access.token_text import read_secret
+from coordd.access.token_file import read_secret
+from coordd.backoff import Pause
 from coordd.errors import ConfigError, CoorddError, DeniedError, NotFoundError
 from coordd.messages.query import ResolveToken, TokenRules
-from coordd.pause import Pause
 from coordd.processes.file_access import exposure, is_file
 from coordd_agent.access.enrolment import kept_token, renewal
 from coordd_agent.cluster.client import ClusterClient

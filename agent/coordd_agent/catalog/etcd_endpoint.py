@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from coordd.access.host_proofs import mark_of, proofs_of_host
 from coordd.settings.config import split_address
-from coordd.settings.own_address import is_reachable
+from coordd.settings.host_address import is_reachable
 from coordd_agent.settings import AgentSettings
 
 URL_FIELD, SCOPE_FIELD = "etcd_url", "etcd_scope"

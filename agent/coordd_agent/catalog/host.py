@@ -20,11 +20,11 @@ from coordd.errors import CoorddError
 from coordd.messages.query import Catalog, ListNodes, NodeCatalog, Nodes
 from coordd.messages.validation import is_unspecified
 from coordd.services.check_kinds import NODE_CHECK
-from coordd.settings.own_address import is_reachable, present_host_address, source_towards
+from coordd.settings.host_address import is_reachable, present_host_address, source_towards
 from coordd.version import version
+from coordd_agent.catalog.diff import LocalNode
 from coordd_agent.catalog.etcd_endpoint import etcd_endpoint
 from coordd_agent.catalog.locality import inherited
-from coordd_agent.catalog.sync import LocalNode
 from coordd_agent.cluster.client import ClusterClient
 from coordd_agent.settings import AgentSettings
 

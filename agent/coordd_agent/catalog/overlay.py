@@ -27,8 +27,8 @@ from coordd.messages.query import (
     ServiceInfo,
 )
 from coordd.services.check_kinds import NODE_CHECK
-from coordd_agent.catalog.sync import LocalNode
-from coordd_agent.catalog.syncer import Syncer
+from coordd_agent.catalog.anti_entropy import Syncer
+from coordd_agent.catalog.diff import LocalNode
 from coordd_agent.cluster.client import ClusterClient
 from coordd_agent.services.registry import Registry
 

@@ -6,12 +6,12 @@ import contextlib
 from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 
+from coordd.backoff import Pause
 from coordd.errors import CoorddError
 from coordd.messages.check import CheckSpec
 from coordd.messages.command import CheckStatus
 from coordd.messages.definition import severity
 from coordd.messages.query import Catalog, NodeCatalog, QueryResult
-from coordd.pause import Pause
 from coordd_agent.checks.schedule import Outcome
 from coordd_agent.cluster.client import ClusterClient
 from coordd_agent.services.registry import Registry

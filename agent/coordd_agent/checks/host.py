@@ -6,8 +6,8 @@ from pathlib import Path
 import psutil
 
 from coordd.messages.check import CheckSpec
-from coordd.processes.control_group import memory as memory_usage
-from coordd.processes.control_group import processors
+from coordd.processes.cgroup import memory as memory_usage
+from coordd.processes.cgroup import processors
 from coordd.processes.file_access import exists
 from coordd.services.check_kinds import limits_of, split_port
 from coordd_agent.checks.network import Network

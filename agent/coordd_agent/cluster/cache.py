@@ -20,15 +20,15 @@ from functools import partial
 
 import msgspec
 
+from coordd.backoff import Pause
 from coordd.errors import DeniedError
 from coordd.messages.client import ServerInfo, View
 from coordd.messages.query import Coordinates, ListCoordinates, QueryResult
-from coordd.pause import Pause
 from coordd_agent.access.authorizers import HELD_S
 from coordd_agent.cluster.client import ClusterClient
-from coordd_agent.cluster.distant import AnyQuery, follow
+from coordd_agent.cluster.remote import AnyQuery, follow
 from coordd_agent.cluster.subscriptions import StartTask, is_empty
-from coordd_agent.faults import answerable
+from coordd_agent.internal_errors import answerable
 from coordd_agent.settings import CacheSettings
 
 log = logging.getLogger(__name__)

@@ -10,8 +10,8 @@ from coordd.errors import CoorddError, InvalidError
 from coordd.messages import levels
 from coordd.messages.client import Body, ReadResult, ReplyBody, View
 from coordd.messages.command import Command, Done, LockGrant
-from coordd.messages.later_fields import without_dispensable
 from coordd.messages.query import Query
+from coordd.messages.versioned_fields import without_dispensable
 from coordd.processes.file_access import exposure
 from coordd.settings.config import split_seed
 from coordd.transport.security import read_cluster_secret

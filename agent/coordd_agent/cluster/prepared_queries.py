@@ -2,7 +2,7 @@
 
 1. `FindPreparedQuery(name)` returns the query with its template filled in, or none.
 2. `instances_query(found)` is the next request. Its answer is a `Health`.
-3. `coordd.services.query_choice.chosen(found.query, health)` returns the chosen instances. The
+3. `coordd.services.query_selection.chosen(found.query, health)` returns the chosen instances. The
 caller shuffles them, or sorts them by distance if the query has a `near`.
 """
 

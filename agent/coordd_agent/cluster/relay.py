@@ -10,12 +10,12 @@ import contextlib
 from collections.abc import Callable
 from typing import TypeAlias
 
+from coordd.backoff import time_to_work
 from coordd.errors import BusyError, CoorddError, NotFoundError, RequestError
 from coordd.messages.client import Credit, Error, Ok, ReplyBody, Subscribe, Unsubscribe, View
-from coordd.pause import time_to_work
-from coordd.places import Share
+from coordd.quotas import Share
 from coordd_agent.cluster.subscriptions import StartTask, Subscriptions
-from coordd_agent.faults import answerable
+from coordd_agent.internal_errors import answerable
 from coordd_agent.limits import Quota
 
 MAX_SUBSCRIPTIONS = 1024

@@ -36,13 +36,13 @@ from coordd.messages.query import (
     QueryResult,
     ServiceHealth,
 )
-from coordd.places import Held
+from coordd.quotas import Held
 from coordd.types import Index
 from coordd_agent.access.authorizers import Authorizers
 from coordd_agent.access.quotas import TokenQuota
 from coordd_agent.cluster.client import ClusterClient
-from coordd_agent.cluster.distant import AnyQuery, follow
-from coordd_agent.faults import answerable
+from coordd_agent.cluster.remote import AnyQuery, follow
+from coordd_agent.internal_errors import answerable
 
 StartTask = Callable[[Coroutine[None, None, None]], "asyncio.Task[None]"]
 

@@ -2,7 +2,7 @@
 
 A question passes through these modules:
 
-- `server.py` and `datagrams.py` receive it. If `packed.py` has a finished answer, they send that.
+- `server.py` and `datagrams.py` receive it. If `packet_cache.py` has a finished answer, they send that.
 - `question.py` decodes the packet otherwise, and `resolver.py` controls the rest.
 - `names.py` finds out what the name stands for.
 - `answers.py` builds the answer. `views.py` gives it the catalog, `selection.py` the instances,

@@ -17,9 +17,9 @@ from coordd.errors import InvalidError
 from coordd.messages.client import DnsTrace
 from coordd_agent.catalog.locality import UNKNOWN, Location
 from coordd_agent.cluster.cache import Cache
-from coordd_agent.cluster.distant import AnyQuery
+from coordd_agent.cluster.remote import AnyQuery
 from coordd_agent.dns.answers import Resolution
-from coordd_agent.dns.packed import PackedAnswers
+from coordd_agent.dns.packet_cache import PackedAnswers
 from coordd_agent.dns.packets import DnsAnswer, Transport, pack, udp_size
 from coordd_agent.dns.question import Question, Unreadable, read_question
 from coordd_agent.dns.records import NXDOMAIN, SERVFAIL

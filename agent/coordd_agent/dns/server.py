@@ -18,7 +18,7 @@ from operator import itemgetter
 from coordd.errors import InUseError
 from coordd.settings.config import split_address
 from coordd_agent.dns.datagrams import Datagrams, Sender
-from coordd_agent.dns.packed import NOTHING, VARIANTS
+from coordd_agent.dns.packet_cache import NOTHING, VARIANTS
 from coordd_agent.dns.packets import Transport
 from coordd_agent.dns.resolver import Resolver, Waiting
 

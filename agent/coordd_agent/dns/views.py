@@ -31,12 +31,12 @@ from coordd.messages.query import (
     ServiceHealth,
     ServiceNames,
 )
-from coordd.services.query_choice import fault
+from coordd.services.query_selection import fault
 from coordd.services.server_instances import SERVERS, server_entry
 from coordd.types import server_name
 from coordd_agent.cluster.cache import Cache
-from coordd_agent.cluster.distant import AnyQuery, DistantQuery, JoinedNames, JoinedServers
 from coordd_agent.cluster.prepared_queries import instances_query
+from coordd_agent.cluster.remote import AnyQuery, DistantQuery, JoinedNames, JoinedServers
 from coordd_agent.dns.records import AAAA, A, Name, ResourceRecord
 
 _T = TypeVar("_T")

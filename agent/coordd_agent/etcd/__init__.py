@@ -11,8 +11,8 @@
 | `keys.py` | keys, ranges and leases as the cluster has them |
 | `caller.py` | the cluster with the caller's token and time, and the headers of responses |
 | `errors.py` | etcd's codes and texts |
-| `audited.py` | what the audit log tells of a request |
-| `ports.py` | what a connection speaks: HTTP/2 (`http2.py`), or HTTP/1.1 on the HTTP API's own connections |
+| `audit.py` | what the audit log tells of a request |
+| `multiplexer.py` | what a connection speaks: HTTP/2 (`http2.py`), or HTTP/1.1 on the HTTP API's own connections |
 | `stream.py` | one request and its reply on a connection of `http2.py`: a call of gRPC (`grpc.py`), or any other (`web.py`) |
 | `gateway.py`, `probes.py` | what is answered besides gRPC: JSON, and `/health` |
 | `health.py` | whether there is a leader |
@@ -31,7 +31,7 @@ import importlib.util
 import socket
 
 from coordd.errors import ConfigError
-from coordd_agent.http.connection.server import bind
+from coordd_agent.httpserver.server import bind
 from coordd_agent.settings import EtcdSettings
 
 

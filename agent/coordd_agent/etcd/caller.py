@@ -50,22 +50,22 @@ from coordd.messages.keyspace import (
     ReadRange,
 )
 from coordd.messages.query import Query
-from coordd.places import Accepted, Held, Places
+from coordd.quotas import Accepted, Held, Places
 from coordd.types import Index
 from coordd_agent.access.authorizers import Authorizers
 from coordd_agent.access.quotas import memory_caller
 from coordd_agent.catalog.etcd_endpoint import EtcdEndpoint
 from coordd_agent.cluster.client import understood
-from coordd_agent.etcd import audited
+from coordd_agent.etcd import audit as audited
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.endpoints import Endpoints
 from coordd_agent.etcd.errors import NO_USER, TOO_OFTEN, EtcdError, status_of
 from coordd_agent.etcd.health import Health
 from coordd_agent.etcd.pages import Page, Pages
-from coordd_agent.http.audit import Audit
-from coordd_agent.http.connection.rates import Rates, other_host
+from coordd_agent.httpserver.audit import Audit
+from coordd_agent.httpserver.rate_limit import Rates, other_host
 from coordd_agent.limits import Quota
-from coordd_agent.requests.routing import Requests, time_left
+from coordd_agent.requests.dispatch import Requests, time_left
 
 REQUEST_S = 7.0
 """Time limit of a request that does not wait for others, as in etcd."""

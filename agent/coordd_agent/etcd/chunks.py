@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from typing import NamedTuple
 
-from coordd.places import Held, Places
+from coordd.quotas import Held, Places
 from coordd_agent.etcd.connection.wire import Message
 from coordd_agent.etcd.errors import EXHAUSTED, INTERNAL, EtcdError
 from coordd_agent.limits import record_refusal

@@ -15,7 +15,7 @@ from coordd.errors import CoorddError, DeniedError
 from coordd.messages.client import Read, ReadResult
 from coordd.messages.query import ListNodes, NodeInfo, Nodes
 from coordd_agent.catalog.etcd_endpoint import SCOPE_FIELD, URL_FIELD, EtcdEndpoint, is_local_only
-from coordd_agent.requests.routing import Requests
+from coordd_agent.requests.dispatch import Requests
 
 MAX_ENDPOINTS = 16
 """Limit for a member list. A client opens a connection to each endpoint."""

@@ -14,7 +14,7 @@ from coordd.errors import (
     RequestError,
     TimedOutError,
 )
-from coordd_agent.faults import answerable
+from coordd_agent.internal_errors import answerable
 from coordd_agent.limits import record_refusal
 
 CANCELLED, UNKNOWN, INVALID, TIMED_OUT, NOT_FOUND, EXISTS, DENIED, EXHAUSTED, PRECONDITION = 1, 2, 3, 4, 5, 6, 7, 8, 9
@@ -77,7 +77,7 @@ _BY_TEXT = (
     ("a value has at most", _Known(INVALID, "etcdserver: request is too large")),
     ("the command has", _Known(INVALID, "etcdserver: request is too large")),
 )
-"""Errors of the state (`coordd/state/keys/operations.py`), by words in their texts. They have no
+"""Errors of the state (`coordd/state/keys/etcd_operations.py`), by words in their texts. They have no
 codes of their own, because only this API would use them."""
 _LIMITS = (
     ("a key has 1 to", "key_size", ""),

@@ -7,7 +7,7 @@ import time
 from coordd.errors import CoorddError, NoLeaderError, NotLeaderError, TimedOutError
 from coordd.messages.client import Read
 from coordd.messages.query import ResolveToken
-from coordd_agent.requests.routing import Requests
+from coordd_agent.requests.dispatch import Requests
 
 ANSWER_S = 2.0
 """Time for the leader to answer."""

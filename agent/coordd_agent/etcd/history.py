@@ -3,10 +3,10 @@
 import asyncio
 from collections.abc import Callable
 
+from coordd.backoff import Pause
 from coordd.client.request_types import write_body, written
 from coordd.errors import CoorddError, DeniedError
 from coordd.messages.keyspace import SetHistory
-from coordd.pause import Pause
 from coordd_agent.etcd.caller import REQUEST_S, Backend
 
 _MIN_RETRY_S, _MAX_RETRY_S = 0.05, 2.0

@@ -11,9 +11,9 @@ from typing import IO, Any
 import msgspec
 
 from coordd.backups.archive_file import ArchiveWriter, fill_up
+from coordd.client._async.run import follow_async
 from coordd.client.archives import save
 from coordd.client.request_types import Ask, expect
-from coordd.client.with_tasks.run import follow_async
 from coordd.errors import ConflictError, DeniedError, HistoryOffError
 from coordd.messages.archive import ArchiveInfo
 from coordd.messages.client import Info, InfoRequest, Ok, ServerInfo, TransferRequest

@@ -11,8 +11,8 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from coordd.client.homes import cluster_of
 from coordd.client.request_types import expect
+from coordd.client.routing import cluster_of
 from coordd.errors import BusyError
 from coordd.messages.client import Read, ReadResult, ReplyBody
 from coordd.messages.keyspace import BEHIND_ALL, KvEvent, KvEvents, ListKvEvents
@@ -20,7 +20,7 @@ from coordd.types import Index
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.keys import bytes_of, key_value
 from coordd_agent.etcd.protocol import value_of
-from coordd_agent.requests.routing import Requests
+from coordd_agent.requests.dispatch import Requests
 
 KEPT_S, MOST_KEPT = 0.5, 16
 """How long a page with events is kept for later watches, and how many pages are kept."""
@@ -41,7 +41,7 @@ class Page(NamedTuple):
     found: KvEvents
     events: tuple[Event, ...]
     cluster: int = 0
-    """The group in which the keys live, see `client.homes.cluster_of`."""
+    """The group in which the keys live, see `client.routing.cluster_of`."""
 
 
 class _SharedPage:

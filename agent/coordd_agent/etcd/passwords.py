@@ -14,7 +14,7 @@ import secrets
 from collections import OrderedDict, deque
 from collections.abc import Iterable
 
-from coordd.places import OF_HOST, Share
+from coordd.quotas import OF_HOST, Share
 from coordd_agent.limits import Quota
 
 MOST_AT_ONCE = 256

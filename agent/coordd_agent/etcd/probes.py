@@ -5,9 +5,9 @@ from dataclasses import dataclass
 from urllib.parse import parse_qs
 
 from coordd_agent.etcd.caller import Backend
-from coordd_agent.http.connection.incoming import Incoming
-from coordd_agent.http.connection.protocol import Answers
-from coordd_agent.http.connection.reply import TEXT, Promised, Reply, plain
+from coordd_agent.httpserver.protocol import Answers
+from coordd_agent.httpserver.reply import TEXT, Promised, Reply, plain
+from coordd_agent.httpserver.request import Incoming
 
 _SERIALIZABLE, _LINEARIZABLE = "serializable_read", "linearizable_read"
 _CHECKS: dict[str, tuple[str, ...]] = {

@@ -22,8 +22,8 @@ from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
-from coordd.client.homes import cluster_of
 from coordd.client.request_types import expect
+from coordd.client.routing import cluster_of
 from coordd.errors import (
     BusyError,
     CompactedError,

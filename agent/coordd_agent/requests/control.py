@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from coordd.errors import ConfigError, CoorddError, InvalidError, StorageError
 from coordd.messages.command import Deregister
 from coordd_agent.access.tokens import OwnToken, Tokens, Use
+from coordd_agent.catalog.anti_entropy import Syncer
 from coordd_agent.catalog.heartbeats import Beats
-from coordd_agent.catalog.syncer import Syncer
 from coordd_agent.cluster.cache import Cache
 from coordd_agent.cluster.client import ClusterClient
 from coordd_agent.log_monitor import RecentLog

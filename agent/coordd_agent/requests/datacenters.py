@@ -1,7 +1,7 @@
 """The joined datacenters, as far as this agent's callers ask for them.
 
 A `Datacenter` has the same parts as the agent has for its own one, made of the same classes over
-`cluster/distant.py` when somebody first asks for it. The servers refuse unknown names at once, and
+`cluster/remote.py` when somebody first asks for it. The servers refuse unknown names at once, and
 nothing is kept of them here. A datacenter judges its own tokens, so it has no way to the services,
 checks and settings of this host.
 """
@@ -14,16 +14,16 @@ from coordd.errors import BusyError, CoorddError
 from coordd.messages.client import Read, ReadResult, ServerInfo, Servers, ServersRequest
 from coordd.messages.prepared_query import PreparedQueryInfo
 from coordd.messages.query import Health, HealthEntry
-from coordd.services.query_choice import chosen
+from coordd.services.query_selection import chosen
 from coordd_agent.access.authorizers import Authorizers
 from coordd_agent.cluster.client import ClusterClient
-from coordd_agent.cluster.distant import Distant, joined
 from coordd_agent.cluster.prepared_queries import failover_order, instances_query
+from coordd_agent.cluster.remote import Distant, joined
 from coordd_agent.cluster.subscriptions import StartTask, Subscriptions
-from coordd_agent.faults import answerable
-from coordd_agent.later import Later
+from coordd_agent.future import Later
+from coordd_agent.internal_errors import answerable
 from coordd_agent.limits import record_refusal
-from coordd_agent.requests.routing import Requests
+from coordd_agent.requests.dispatch import Requests
 
 _FRESH_S = 30.0
 _LOOK_S = 5.0

@@ -16,8 +16,8 @@ from coordd.messages.local import LocalRequest, decode_local_request
 from coordd.transport.clients import ClientSocket, close_context, open_context
 from coordd_agent.cluster.relay import Relay, error_reply, without_way_back
 from coordd_agent.cluster.subscriptions import StartTask
-from coordd_agent.faults import answerable
-from coordd_agent.requests.routing import AnyBody, Requests
+from coordd_agent.internal_errors import answerable
+from coordd_agent.requests.dispatch import AnyBody, Requests
 
 _MESSAGES_PER_TURN, _BYTES_PER_TURN = 64, 4 * 1024 * 1024
 _MAX_BUDGET_S = 900.0

@@ -34,9 +34,9 @@ from coordd.messages.query import (
     RegisteredService,
 )
 from coordd.services.check_kinds import ABOUT_HOST
-from coordd_agent.access.local_rights import Judge, demand, judged, visible
+from coordd_agent.access.local_permissions import Judge, demand, judged, visible
+from coordd_agent.catalog.anti_entropy import STALL_S, Pushed, Syncer
 from coordd_agent.catalog.overlay import LocalOverlay, local_checks, local_entry
-from coordd_agent.catalog.syncer import STALL_S, Pushed, Syncer
 from coordd_agent.checks.schedule import MAX_OUTPUT_BYTES, shorten
 from coordd_agent.dns.resolver import Resolver
 from coordd_agent.log_monitor import LEVELS

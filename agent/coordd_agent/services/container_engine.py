@@ -18,9 +18,9 @@ from urllib.parse import quote
 
 import msgspec
 
+from coordd.backoff import Pause
 from coordd.errors import CoorddError, DeniedError
 from coordd.messages.check import CheckSpec
-from coordd.pause import Pause
 from coordd_agent.checks.http import read_headers, read_status
 from coordd_agent.services.containers import Described, describe_all
 from coordd_agent.services.registrar import Registrar

@@ -16,7 +16,7 @@ from typing import NamedTuple, TypeAlias
 
 from coordd.errors import CoorddError, DiskFullError, RequestError, StorageError
 from coordd.messages.validation import dns_fault
-from coordd_agent.services.keeper import Keeper
+from coordd_agent.services.persistence import Keeper
 from coordd_agent.services.registrations import (
     NO_REGISTRATIONS,
     LocalCheck,

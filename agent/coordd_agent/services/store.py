@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 
 from coordd.errors import DiskFullError, InUseError, StorageError
-from coordd.processes.data_folder import AGENT, close_to_others
+from coordd.processes.data_dir import AGENT, close_to_others
 
 MAX_FILE_BYTES = 64 * 1024 * 1024
 

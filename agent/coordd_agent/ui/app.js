@@ -5,7 +5,7 @@ import { access } from "./access.js";
 import { read } from "./address.js";
 import { h } from "./dom.js";
 import { ApiError, get, needsToken, repeat, setToken, shareToken, token } from "./api.js";
-import { happened } from "./happened.js";
+import { happened } from "./timeline.js";
 import { keys } from "./keys.js";
 import { locks } from "./locks.js";
 import { node, nodes } from "./nodes.js";

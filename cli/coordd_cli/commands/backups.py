@@ -12,8 +12,8 @@ import typer
 
 from coordd.errors import CoorddError, NotFoundError
 from coordd_cli.call import Call, UsageError, command
+from coordd_cli.parsing.command_groups import noun
 from coordd_cli.render import shortened
-from coordd_cli.words.nouns import noun
 
 if TYPE_CHECKING:
     from coordd.backups.archive_file import Meta

@@ -6,7 +6,7 @@ import click
 import typer
 
 from coordd_cli.call import Call, UsageError, command
-from coordd_cli.words.completion import COMPLETE
+from coordd_cli.parsing.completion import COMPLETE
 
 SHELLS = ("bash", "zsh", "fish")
 
@@ -28,7 +28,7 @@ def answer(program: click.Command, question: str) -> int:
     """Answer a shell that asks for a completion, by click: typer expects its own function."""
     from click.shell_completion import add_completion_class, shell_complete
 
-    from coordd_cli.words.bash_words import BashWords
+    from coordd_cli.parsing.bash_completion import BashWords
 
     add_completion_class(BashWords)
     return shell_complete(program, {}, "coordctl", COMPLETE, question)

@@ -47,7 +47,7 @@ from coordd.messages.keyspace import SetHistory
 from coordd.processes.file_access import exists
 from coordd_cli.call import Call, command
 from coordd_cli.files import write_new
-from coordd_cli.words.nouns import noun
+from coordd_cli.parsing.command_groups import noun
 
 if TYPE_CHECKING:
     from coordd.client.request_types import Ask

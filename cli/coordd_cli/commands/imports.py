@@ -9,18 +9,18 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from coordd.access.token_text import secret_in
+from coordd.access.token_file import secret_in
 from coordd.errors import DeniedError
 from coordd.processes.file_access import exists, is_file
 from coordd.settings.config import decode_text, is_ip
 from coordd_cli.call import Call, UsageError, command
-from coordd_cli.words.nouns import noun
+from coordd_cli.parsing.command_groups import noun
 
 if TYPE_CHECKING:
+    from coordd_cli.consul.config_files import Found
     from coordd_cli.consul.conversion import Converted
-    from coordd_cli.consul.folders import Found
-    from coordd_cli.consul.old_state import OldState
     from coordd_cli.consul.risks import AgentTokens
+    from coordd_cli.consul.source_state import OldState
 
 app = noun("Take over settings, services, keys and tokens from Consul.")
 
@@ -83,9 +83,9 @@ def consul(
 
 def _read_state(call: Call, source: str, token_file: Path | None) -> "OldState":
     from coordd_cli.connect import tls_of
-    from coordd_cli.consul.old_rights import OldRights
-    from coordd_cli.consul.old_state import from_http
     from coordd_cli.consul.snapshot_file import from_file
+    from coordd_cli.consul.source_permissions import OldRights
+    from coordd_cli.consul.source_state import from_http
 
     if is_file(Path(source)):
         return from_file(Path(source))
@@ -139,9 +139,9 @@ def _import_files(
     call: Call, places: list[Path], out: Path, address: str, encoding: str, old: "OldState | None", dry_run: bool
 ) -> dict[str, list[dict[str, Any]]]:
     from coordd_cli.commands.host.validate import faults_of
-    from coordd_cli.consul.folders import read_folders
+    from coordd_cli.consul.config_files import read_folders
+    from coordd_cli.consul.output_files import make_folder, new_files, next_steps, write_file
     from coordd_cli.consul.risks import refused, risks
-    from coordd_cli.consul.written import make_folder, new_files, next_steps, write_file
 
     found = read_folders(places, encoding)
     is_server = str(found.settings.get("server")).lower() == "true"
@@ -175,8 +175,8 @@ def _import_files(
 
 
 def _rights(converted: "Converted", old: "OldState | None") -> "AgentTokens | None":
-    from coordd_cli.consul.old_rights import OldRights
     from coordd_cli.consul.risks import AgentTokens
+    from coordd_cli.consul.source_permissions import OldRights
 
     if old is None or not old.has_acl:
         return None
@@ -212,7 +212,7 @@ def _read_folder(folder: str) -> str:
 def _own_key(path: Path, dry_run: bool) -> str:
     """Return the public key of this host's server. If there is no key pair, one is made."""
     from coordd.transport.security import generate, load_key_file, write_key_file
-    from coordd_cli.consul.written import give_to_service
+    from coordd_cli.consul.output_files import give_to_service
 
     if exists(path):
         return load_key_file(path).public

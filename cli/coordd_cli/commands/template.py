@@ -19,16 +19,16 @@ from coordd.errors import ConfigError, CoorddError, DeniedError, TimedOutError, 
 from coordd.processes.file_access import exists, is_replaceable
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.files import demand_writable, replace_file
+from coordd_cli.parsing.values import duration
 from coordd_cli.signals import Reload, exit_on_sigterm, reload_on_sighup
 from coordd_cli.watching.handler import growing_pause, print_patiently, run_handler
-from coordd_cli.words.values import duration
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from coordd.messages.query import QueryResult
-    from coordd_cli.watching.elsewhere import AnyQuery
     from coordd_cli.watching.latest import Latest
+    from coordd_cli.watching.remote import AnyQuery
     from coordd_cli.watching.templates import Rendering
 
 
@@ -253,8 +253,8 @@ def _result(views: "Latest", query: "AnyQuery") -> "QueryResult | None":
 def _hidden_part(views: "Latest", query: "AnyQuery") -> str:
     """Return what a query asks for, if the token may see nothing of it, or ""."""
     from coordd.messages import query as q
-    from coordd_cli.watching.elsewhere import DistantQuery
     from coordd_cli.watching.latest import hides_all
+    from coordd_cli.watching.remote import DistantQuery
 
     view = views.get(query)
     if view is None or not hides_all(view):

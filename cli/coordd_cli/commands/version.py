@@ -15,7 +15,7 @@ def help_(
     words: Annotated[list[str] | None, typer.Argument(metavar="[COMMAND]...", help="Such as kv put.")] = None,
 ) -> None:
     """Show what a command does, as its option --help."""
-    from coordd_cli.words.nouns import show_help
+    from coordd_cli.parsing.command_groups import show_help
 
     above = click.get_current_context().parent
     if above is not None:

@@ -19,11 +19,11 @@ from coordd.errors import ConfigError, CoorddError
 from coordd.processes.file_access import exists
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.files import demand_writable, replace_file
+from coordd_cli.parsing import completion
+from coordd_cli.parsing.command_groups import arguments_before_separator
 from coordd_cli.render import as_json, visible
 from coordd_cli.signals import Reload, exit_on_sigterm, reload_on_sighup
 from coordd_cli.watching.handler import growing_pause, print_patiently, run_handler
-from coordd_cli.words import completion
-from coordd_cli.words.nouns import arguments_before_separator
 
 if TYPE_CHECKING:
     from coordd_cli.watching.changes import Change, Seen

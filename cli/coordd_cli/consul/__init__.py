@@ -3,10 +3,10 @@ consul-template.
 
 Three things are taken over from Consul:
 
-- Settings: `folders.py` reads them, `settings.py` lists what each is called here, and
+- Settings: `config_files.py` reads them, `settings.py` lists what each is called here, and
   `conversion.py` makes the new ones.
-- Definitions of services and checks: `folders.py` reads them too, and `written.py` copies them.
-- The state of the servers: `old_state.py` and `snapshot_file.py` read it, `state_changes.py` makes
+- Definitions of services and checks: `config_files.py` reads them too, and `output_files.py` copies them.
+- The state of the servers: `source_state.py` and `snapshot_file.py` read it, `state_changes.py` makes
   commands from it, and `transfer.py` writes them.
 
 Before the move, `risks.py` says which services would no longer be found by DNS afterwards.

@@ -15,7 +15,7 @@ from coordd.messages.results import status_of
 from coordd.services.server_instances import SERVERS
 from coordd_cli.consul.go_template import TemplateError
 from coordd_cli.consul.go_values import Record, Texts, to_text
-from coordd_cli.watching.elsewhere import AnyQuery, DistantQuery
+from coordd_cli.watching.remote import AnyQuery, DistantQuery
 from coordd_cli.watching.topology import JoinedDatacenters, ServerInstances
 
 Ask = Callable[[AnyQuery], Any]

@@ -10,8 +10,8 @@ from tempfile import TemporaryDirectory
 from typing import Any, Literal, NamedTuple
 
 from coordd.processes.file_access import exists
-from coordd_cli.consul.folders import Definitions, Instance
-from coordd_cli.consul.written import SERVICE_USER, NewFile
+from coordd_cli.consul.config_files import Definitions, Instance
+from coordd_cli.consul.output_files import SERVICE_USER, NewFile
 
 _DOCKER = Path("/var/run/docker.sock")
 

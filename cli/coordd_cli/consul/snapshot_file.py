@@ -19,7 +19,7 @@ from typing import Any
 
 from coordd.errors import ConfigError
 from coordd.services.check_kinds import NODE_CHECK
-from coordd_cli.consul.old_state import Document, Key, OldState
+from coordd_cli.consul.source_state import Document, Key, OldState
 
 _STATE, _SUMS = "state.bin", "SHA256SUMS"
 _REGISTER, _KEY, _QUERY, _TOKEN, _POLICY, _ROLE = 0, 2, 7, 17, 19, 23

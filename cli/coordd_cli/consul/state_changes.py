@@ -21,8 +21,8 @@ from coordd.messages.durations import format_duration
 from coordd.messages.prepared_query import PreparedQuery, PutPreparedQuery
 from coordd.messages.query import CatalogEntry, PolicyInfo, TokenInfo
 from coordd.services.service import SERVICE, Described, describe
-from coordd_cli.consul.old_rights import OldRights
-from coordd_cli.consul.old_state import HIDDEN, Document, Key, OldState
+from coordd_cli.consul.source_permissions import OldRights
+from coordd_cli.consul.source_state import HIDDEN, Document, Key, OldState
 
 
 class Present(NamedTuple):

@@ -37,8 +37,8 @@ from coordd.messages.query import (
 from coordd.processes.file_access import exists
 from coordd.settings.config import read_toml
 from coordd_cli.connect import Link
-from coordd_cli.consul.old_rights import OldRights
-from coordd_cli.consul.old_state import Document, Key, OldState
+from coordd_cli.consul.source_permissions import OldRights
+from coordd_cli.consul.source_state import Document, Key, OldState
 from coordd_cli.consul.state_changes import KINDS, Change, Present, changes
 from coordd_cli.settings import Resolved, default_agent_socket
 

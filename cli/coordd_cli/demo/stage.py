@@ -14,7 +14,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TypeVar
 
-from coordd.names.dns_query import DnsAnswer, ask
 from coordd.processes.children import (
     Daemon,
     ProcessError,
@@ -23,6 +22,7 @@ from coordd.processes.children import (
     program,
     wait_for,
 )
+from coordd.resolver.dns_query import DnsAnswer, ask
 from coordd.testing.programs import LocalAgent, LocalProgram, LocalServer
 from coordd_cli.demo.report import Report
 

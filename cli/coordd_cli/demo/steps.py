@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from coordd.errors import CoorddError
-from coordd.names.dns_query import DnsAnswer
 from coordd.processes.children import wait_for
+from coordd.resolver.dns_query import DnsAnswer
 from coordd.testing.programs import LocalServer
 from coordd_cli.demo.report import Report
 from coordd_cli.demo.stage import FOUNDERS, ROOT, Stage, UnmetError

@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING
 
 import typer
 
-from coordd.client.with_threads.once import done_turns, mark_done
+from coordd.backoff import Pause
+from coordd.client._sync.once import done_turns, mark_done
 from coordd.errors import CoorddError, LockLostError
 from coordd.messages.query import ListLocks, ListSessions, LockInfo, Locks, Sessions
-from coordd.pause import Pause
 from coordd.processes.guarded import ENDING, not_ignored
 from coordd_cli.call import Call
 from coordd_cli.documents import described_session, described_user, where_places_are

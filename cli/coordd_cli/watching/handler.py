@@ -11,8 +11,8 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 
+from coordd.backoff import Pause
 from coordd.errors import CoorddError
-from coordd.pause import Pause
 from coordd.processes.children import how_ended
 from coordd_cli.call import UsageError
 

@@ -4,8 +4,8 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 from coordd.client import Changes, Client
+from coordd.client._sync.following import patiently
 from coordd.client.changes import Following, begin
-from coordd.client.with_threads.following import patiently
 from coordd.errors import CompactedError
 from coordd_cli.watching.changes import Seen
 

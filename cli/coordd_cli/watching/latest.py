@@ -25,11 +25,11 @@ from coordd.errors import CoorddError, NoPathError
 from coordd.messages.client import View
 from coordd_cli.call import Call
 from coordd_cli.watching.changes import items_of
-from coordd_cli.watching.elsewhere import AnyQuery, DistantQuery, subscribe_there
+from coordd_cli.watching.remote import AnyQuery, DistantQuery, subscribe_there
 from coordd_cli.watching.topology import ServerInstances, TopologyQuery, poll
 
 if TYPE_CHECKING:
-    from coordd.client.repeated_reads import RepeatedReads
+    from coordd.client.long_poll import RepeatedReads
 
 _LOOK_SECONDS = 2.0
 """How often to look whether the agent or a server is still reached, and to call `is_due`."""

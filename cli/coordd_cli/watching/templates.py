@@ -30,7 +30,7 @@ from coordd.services.server_instances import SERVERS
 from coordd.settings.config import decode_text, read_bytes, read_text
 from coordd_cli.documents import Document
 from coordd_cli.watching.changes import items_of
-from coordd_cli.watching.elsewhere import AnyQuery
+from coordd_cli.watching.remote import AnyQuery
 from coordd_cli.watching.topology import ServerInstances
 
 Lookup = Callable[[AnyQuery], QueryResult | None]

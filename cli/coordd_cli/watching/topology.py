@@ -11,7 +11,7 @@ from typing import Any, TypeAlias, TypeVar
 import msgspec
 
 from coordd.client import AnyClient, request_types
-from coordd.client.repeated_reads import RepeatedReads
+from coordd.client.long_poll import RepeatedReads
 from coordd.errors import CoorddError
 from coordd.messages.client import ReadResult, ServerInfo, Servers, ServersRequest, View
 from coordd.messages.datacenter import DatacenterInfo, Datacenters, DatacentersRequest

@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 from coordd.access.builtin import GLOBAL_MANAGEMENT
 from coordd.errors import DeniedError, InvalidError
 from coordd.expressions.filters import compile_expression
-from coordd.expressions.shapes import Map, Shape, Text, Texts
+from coordd.expressions.schema import Map, Shape, Text, Texts
 from coordd.messages.acl import Grants, NodeIdentity, ServiceIdentity
 from coordd.messages.acl_query import AuthMethodInfo, BindingRuleInfo
 from coordd.messages.durations import parse_duration

@@ -21,8 +21,8 @@ from coordd.messages import levels
 from coordd.messages.entry import decode_command
 from coordd.messages.groups import Groups, ListGroups
 from coordd.processes.file_access import exists
+from coordd.state.backups.export import Export
 from coordd.state.backups.loading import load
-from coordd.state.backups.portions import Export
 from coordd.state.machine import Machine
 from coordd.types import Index, Term
 

@@ -9,8 +9,8 @@
 
 **Layers**, from the outside in:
 
-- `with_tasks/` has the methods of `AsyncClient`, and locks, elections, queues and the like, written
-  as coroutines. `with_threads/` is generated from it, without `async` and `await`.
+- `_async/` has the methods of `AsyncClient`, and locks, elections, queues and the like, written
+  as coroutines. `_sync/` is generated from it, without `async` and `await`.
 - `request_types.py` builds each request and turns its reply into a result or an error.
 - `aio.py` and `blocking.py` are the two shells. They own the event loop or the thread, and wait.
 - `links.py` opens and closes connections and moves frames between them and the core.
@@ -25,34 +25,34 @@ that: it comes, for example, when the client is closed while the write is under 
 from importlib import import_module
 from typing import TYPE_CHECKING
 
+from coordd.client._sync.election import Election
+from coordd.client._sync.lock import Lock
 from coordd.client.any_client import AnyClient
 from coordd.client.blocking import Client, Subscribed
 from coordd.client.changes import Changes
 from coordd.client.elections import Leader
 from coordd.client.request_types import Ask
-from coordd.client.with_threads.election import Election
-from coordd.client.with_threads.lock import Lock
 from coordd.messages.client import View
 from coordd.messages.command import Fence
 from coordd.messages.lock import WantedLock
 from coordd.messages.query import Health, HealthEntry, KvGet, KvList, KvPair, KvPairs, ServiceHealth
 
 if TYPE_CHECKING:
+    from coordd.client._async.barrier import AsyncBarrier
+    from coordd.client._async.election import AsyncElection
+    from coordd.client._async.ephemeral import AsyncEphemeralKey, AsyncService
+    from coordd.client._async.lock import AsyncLock
+    from coordd.client._async.once import run_once_async
+    from coordd.client._async.rate_limit import AsyncRateLimit
+    from coordd.client._async.shards import AsyncShards
+    from coordd.client._async.work_queue import AsyncJob, AsyncWorkQueue
+    from coordd.client._sync.barrier import Barrier
+    from coordd.client._sync.ephemeral import EphemeralKey, Service
+    from coordd.client._sync.once import run_once
+    from coordd.client._sync.rate_limit import RateLimit
+    from coordd.client._sync.shards import Shards
+    from coordd.client._sync.work_queue import Job, WorkQueue
     from coordd.client.aio import AsyncClient
-    from coordd.client.with_tasks.barrier import AsyncBarrier
-    from coordd.client.with_tasks.election import AsyncElection
-    from coordd.client.with_tasks.kept import AsyncEphemeralKey, AsyncService
-    from coordd.client.with_tasks.lock import AsyncLock
-    from coordd.client.with_tasks.once import run_once_async
-    from coordd.client.with_tasks.rate_limit import AsyncRateLimit
-    from coordd.client.with_tasks.shards import AsyncShards
-    from coordd.client.with_tasks.work_queue import AsyncJob, AsyncWorkQueue
-    from coordd.client.with_threads.barrier import Barrier
-    from coordd.client.with_threads.kept import EphemeralKey, Service
-    from coordd.client.with_threads.once import run_once
-    from coordd.client.with_threads.rate_limit import RateLimit
-    from coordd.client.with_threads.shards import Shards
-    from coordd.client.with_threads.work_queue import Job, WorkQueue
 
 __all__ = [
     "AnyClient",
@@ -96,17 +96,17 @@ __all__ = [
 
 _LATER = {
     "barrier": ("Barrier",),
-    "kept": ("EphemeralKey", "Service"),
+    "ephemeral": ("EphemeralKey", "Service"),
     "once": ("run_once",),
     "rate_limit": ("RateLimit",),
     "shards": ("Shards",),
     "work_queue": ("Job", "WorkQueue"),
 }
-"""Imported from `with_threads` on first use, so that a command of `coordctl` starts quickly."""
+"""Imported from `_sync` on first use, so that a command of `coordctl` starts quickly."""
 _LATER_FOR_ASYNCIO = {
     "barrier": ("AsyncBarrier",),
     "election": ("AsyncElection",),
-    "kept": ("AsyncEphemeralKey", "AsyncService"),
+    "ephemeral": ("AsyncEphemeralKey", "AsyncService"),
     "lock": ("AsyncLock",),
     "once": ("run_once_async",),
     "rate_limit": ("AsyncRateLimit",),
@@ -121,7 +121,7 @@ def __getattr__(name: str) -> object:
         from coordd.client.aio import AsyncClient
 
         return AsyncClient
-    for package, table in (("with_threads", _LATER), ("with_tasks", _LATER_FOR_ASYNCIO)):
+    for package, table in (("_sync", _LATER), ("_async", _LATER_FOR_ASYNCIO)):
         for module, names in table.items():
             if name in names:
                 return getattr(import_module(f"coordd.client.{package}.{module}"), name)

@@ -18,13 +18,13 @@ from types import MappingProxyType
 from typing import Self, TypeVar
 
 from coordd.client import forks, request_types, settings
+from coordd.client._async.renewer import AsyncRenewer
+from coordd.client._async.requests import AsyncRequests
 from coordd.client.core import PATIENCE_SECONDS, ClientCore
 from coordd.client.groups import CoreWithGroups
 from coordd.client.links import AllLinks
 from coordd.client.renewals import watched
 from coordd.client.request_types import Ask
-from coordd.client.with_tasks.renewer import AsyncRenewer
-from coordd.client.with_tasks.requests import AsyncRequests
 from coordd.errors import CoorddError, NoLeaderError, TransportError
 from coordd.messages.client import Body, Keepalive, Read, ReplyBody, View, Write
 from coordd.messages.query import Query

@@ -5,8 +5,8 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Protocol, Self, TypeVar
 
+from coordd.client._sync.requests import Requests
 from coordd.client.request_types import Ask
-from coordd.client.with_threads.requests import Requests
 from coordd.errors import CoorddError
 from coordd.messages.client import View
 from coordd.messages.query import Query

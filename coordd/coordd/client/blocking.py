@@ -18,6 +18,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple, TypeVar
 
 from coordd.client import forks, request_types, settings
+from coordd.client._sync.renewer import Renewer
 from coordd.client.any_client import AnyClient
 from coordd.client.calls import Call
 from coordd.client.core import PATIENCE_SECONDS, ClientCore
@@ -26,7 +27,6 @@ from coordd.client.links import AllLinks
 from coordd.client.renewals import watched
 from coordd.client.request_types import Ask
 from coordd.client.subscriptions import Subscription
-from coordd.client.with_threads.renewer import Renewer
 from coordd.errors import ConfigError, CoorddError, RequestError, TransportError
 from coordd.messages.client import Read, View
 from coordd.messages.query import Query
@@ -324,7 +324,7 @@ def _demand_threads() -> None:
         keep = "monkey.patch_all(thread=False)" if library == "gevent" else "monkey_patch(thread=False)"
         raise ConfigError(
             f"{library} has replaced the threads that this client needs: keep them by {keep}, or ask an agent over HTTP with "
-            "coordd.client.over_http.HttpClient"
+            "coordd.client.http_client.HttpClient"
         )
 
 

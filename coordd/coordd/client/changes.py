@@ -11,8 +11,8 @@ from itertools import groupby
 from msgspec.structs import replace
 
 from coordd.client import request_types
-from coordd.client.homes import INDEXES, cluster_of
 from coordd.client.request_types import Ask
+from coordd.client.routing import INDEXES, cluster_of
 from coordd.client.steps import Steps
 from coordd.errors import CompactedError, FutureError, HistoryOffError
 from coordd.messages.client import ReadResult

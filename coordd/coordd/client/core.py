@@ -16,7 +16,7 @@ suspended. `tick` must be called at `next_deadline`.
 `exchange.py` repeats requests and decides how calls end. Besides that, the core sends requests of
 its own:
 
-- It registers the client before the first write that needs a number (`numbering.py`).
+- It registers the client before the first write that needs a number (`sequencing.py`).
 - It renews that registration and the subscriptions every 10 s.
 - It asks for the list of servers every 30 s, and sooner if a server names an unknown leader.
 - It moves subscriptions to another server when theirs is lost (`subscriptions.py`).
@@ -36,7 +36,7 @@ import msgspec
 
 from coordd.client.calls import Call, Policy, demand_crossing, policy_of
 from coordd.client.exchange import Exchange, Send
-from coordd.client.numbering import Numbering
+from coordd.client.sequencing import Numbering
 from coordd.client.servers import ASK_SECONDS, Doubt, ServerList
 from coordd.client.subscriptions import CREDIT, Subscription, Subscriptions
 from coordd.errors import (

@@ -11,7 +11,7 @@ whether the request may have taken effect. What happens before depends on how an
 - **Connection lost**: ask another server. A write without a number ends with OutcomeUnknownError
   instead, because it may have taken effect.
 
-**Numbered writes** (`numbering.py`) keep their number over all attempts, so that the servers apply
+**Numbered writes** (`sequencing.py`) keep their number over all attempts, so that the servers apply
 them once. The servers may say that they no longer know the client's registration. If the write was
 sent only once, it had no effect and gets a number under a new registration. If it was sent more
 often, an earlier attempt may have taken effect, and the call ends with OutcomeUnknownError.
@@ -24,7 +24,7 @@ from collections.abc import Set
 from typing import NamedTuple
 
 from coordd.client.calls import Call, Policy, pause_after
-from coordd.client.numbering import Numbering
+from coordd.client.sequencing import Numbering
 from coordd.client.servers import ServerList
 from coordd.errors import (
     BusyError,

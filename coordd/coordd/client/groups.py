@@ -8,7 +8,7 @@
       │ KvPut("metrics/a") ──────────────────────────────────────────►│
       │◄───────────────────────────────────────────────────── Done ───│
 
-From then on all requests for these keys go to the group at once (`homes.py` decides that). A client
+From then on all requests for these keys go to the group at once (`routing.py` decides that). A client
 that never hears `moved` asks for nothing.
 
 **While keys are on their way** both clusters say `moved`. The request is repeated until its deadline,
@@ -35,8 +35,8 @@ from typing import NamedTuple
 from coordd.client import request_types
 from coordd.client.calls import Call, Policy, pause_after
 from coordd.client.core import MAX_CALLS, OWN_CALLS, PATIENCE_SECONDS, ClientCore, Result
-from coordd.client.homes import KeyHomes, Way, is_moved, next_part, seen_from_outside
 from coordd.client.request_types import Ask
+from coordd.client.routing import KeyHomes, Way, is_moved, next_part, seen_from_outside
 from coordd.client.subscriptions import Subscription
 from coordd.errors import BusyError, MovedError, NoLeaderError, RequestError
 from coordd.messages.client import Body, Read, ReadResult, ReplyBody, View, Write

@@ -15,7 +15,7 @@ from coordd.client.core import ClientCore
 from coordd.client.groups import CoreWithGroups
 from coordd.client.settings import IPC
 from coordd.errors import CoorddError
-from coordd.names.resolver import Resolver, is_numeric
+from coordd.resolver.hosts import Resolver, is_numeric
 from coordd.transport.clients import Connection, Context
 from coordd.transport.security import KeyPair
 

@@ -20,7 +20,7 @@ Checks and service instances don't depend on each other and are never read again
 
 import msgspec
 
-from coordd.client.homes import cluster_of
+from coordd.client.routing import cluster_of
 from coordd.errors import RequestError
 from coordd.messages.client import ReadResult
 from coordd.messages.pages import first_page, joined, next_page

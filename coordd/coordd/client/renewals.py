@@ -1,6 +1,6 @@
 """Renewing the sessions of all locks that one client holds.
 
-This module does no I/O: `with_tasks/renewer.py` waits and sends. A lock is held by a session, which
+This module does no I/O: `_async/renewer.py` waits and sends. A lock is held by a session, which
 ends unless it is renewed within its TTL. With a TTL of 15 s, a renewal is due 5 s after the last
 one. One request renews up to 500 sessions: all that are due, and all that would be due within the
 next 2.5 s. So a client with thousands of locks needs only a few requests.

@@ -5,9 +5,9 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import TypeAlias
 
-from coordd.access.token_text import read_secret
+from coordd.access.token_file import read_secret
 from coordd.errors import ConfigError, InvalidError
-from coordd.settings.forms import SEED_ADDRESS, is_ip, without_quotes
+from coordd.settings.formats import SEED_ADDRESS, is_ip, without_quotes
 from coordd.transport.security import check_key
 
 _AGENT, _SERVERS, _TOKEN, _TOKEN_FILE = "COORD_AGENT", "COORD_SERVERS", "COORD_TOKEN", "COORD_TOKEN_FILE"

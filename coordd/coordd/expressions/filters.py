@@ -12,7 +12,7 @@ from collections.abc import Callable
 from functools import cache
 
 from coordd.errors import InvalidError
-from coordd.expressions.shapes import Shape, Test
+from coordd.expressions.schema import Shape, Test
 
 MAX_LENGTH = 8 * 1024
 

@@ -9,7 +9,7 @@ from lark.exceptions import UnexpectedInput, UnexpectedToken, VisitError
 
 from coordd.errors import InvalidError
 from coordd.expressions.patterns import compile_pattern
-from coordd.expressions.shapes import MAX_DEPTH, Flag, Items, Leaf, Map, Number, Shape, Test, Text, Texts
+from coordd.expressions.schema import MAX_DEPTH, Flag, Items, Leaf, Map, Number, Shape, Test, Text, Texts
 
 _ESCAPED = re.compile(
     r"""([^\\]|\\([abfnrtv\\"]|x[0-9a-fA-F]{2}|[0-3][0-7]{2}|u[0-9a-fA-F]{4}|U[0-9a-fA-F]{8}))*+""", re.DOTALL

@@ -15,8 +15,8 @@ import msgspec
 
 from coordd.client import request_types
 from coordd.errors import CoorddError
-from coordd.gateway.line import Line
-from coordd.gateway.own_server import OwnServer
+from coordd.gateway.local_server import OwnServer
+from coordd.gateway.wan_link import Line
 from coordd.messages.client import Write
 from coordd.messages.command import encode
 from coordd.messages.datacenter import Datacenters, DatacentersRequest, RenewDatacenter

@@ -1,7 +1,7 @@
 """Run the gateway of one server: `python -m coordd.gateway.main DESCRIPTOR ANSWERS`.
 
 The descriptor is one end of a pipe to the server, and the process ends when the server has closed
-the other end, or has ended itself. ANSWERS is the file of `last_answers.py`.
+the other end, or has ended itself. ANSWERS is the file of `stale_cache.py`.
 
 Anybody may ask a server here; the other datacenter judges the token. The server limits the number
 of requests (`server/gateway.py`), and they are decoded here, never on its loop. An odd answer fails
@@ -24,10 +24,10 @@ from coordd.client.aio import AsyncClient
 from coordd.errors import CoorddError, InternalError, InvalidError, NoPathError, RequestError
 from coordd.gateway import failover
 from coordd.gateway.addresses import AddressTeller
-from coordd.gateway.copier import Copier
-from coordd.gateway.last_answers import LastAnswers
-from coordd.gateway.line import NO_PATH, Line
-from coordd.gateway.own_server import OwnServer
+from coordd.gateway.local_server import OwnServer
+from coordd.gateway.mirror import Copier
+from coordd.gateway.stale_cache import LastAnswers
+from coordd.gateway.wan_link import NO_PATH, Line
 from coordd.messages import gateway
 from coordd.messages.client import Body, Error, Read, ReplyBody
 from coordd.messages.codec import asked_elsewhere

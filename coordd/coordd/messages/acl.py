@@ -7,8 +7,8 @@ sealed copy that only the holder of a management token can open (`access/sealing
 
 from typing import Annotated, Literal, TypeAlias
 
-from coordd.messages.later_fields import since
 from coordd.messages.shapes import CommandOfLevel2, RecordShape
+from coordd.messages.versioned_fields import since
 from coordd.types import Index, Term
 
 BindType: TypeAlias = Literal["service", "node", "role", "policy"]

@@ -11,8 +11,8 @@ no program between the two servers needs to know the tables.
 
 from typing import Annotated, Any, TypeAlias
 
-from coordd.messages.later_fields import since
 from coordd.messages.shapes import CommandOfLevel2, Row, Wire
+from coordd.messages.versioned_fields import since
 from coordd.types import Index, Term
 
 Portion: TypeAlias = tuple[tuple[str, tuple[tuple[Any, ...], ...]], ...]

@@ -2,8 +2,8 @@
 
 from typing import Annotated
 
-from coordd.messages.later_fields import since
 from coordd.messages.shapes import CommandOfLevel2, RecordShape, Wire
+from coordd.messages.versioned_fields import since
 from coordd.types import Index
 
 
@@ -30,7 +30,7 @@ class SetAutopilot(CommandOfLevel2, frozen=True, tag="oc"):
     cas: Index | None = None
     """Do this only if the modify index of the present settings equals this."""
     admit: Annotated[bool | None, since(7)] = None
-    """Whether the leader admits new servers by itself (`server/leader/admission.py`). None leaves
+    """Whether the leader admits new servers by itself (`server/leader/auto_join.py`). None leaves
     this unchanged, because Consul's clients write back only the settings that they know."""
 
 

@@ -20,9 +20,9 @@ from coordd.messages.archive import FollowLog, LogPiece, SaveRequest, StatePorti
 from coordd.messages.command import CommandResult
 from coordd.messages.coordinate import Coordinate
 from coordd.messages.datacenter import Datacenters, DatacentersRequest, Elsewhere, ServerElsewhere
-from coordd.messages.history import Sample
 from coordd.messages.keyspace import KvOutcome
 from coordd.messages.lock import LostLock
+from coordd.messages.metrics_history import Sample
 from coordd.messages.query import Query, QueryResult, Row, Transacted, Wire
 from coordd.types import Index, ServerId, Term
 

@@ -7,7 +7,7 @@ Rules for changes, because old logs and old servers must stay readable:
 
 - A new kind is added at the end of the union, with a tag of its own. Tags are never reused.
 - A new field is added at the end of its struct, with a default and the mark of its feature
-  level (`later_fields.py`).
+  level (`versioned_fields.py`).
 - Durations are milliseconds. Times are replicated nanoseconds (`CommandHeader.state_time`).
 - Random identifiers are drawn by the sender, never while a command is applied.
 """
@@ -16,7 +16,7 @@ from typing import Annotated, Literal, TypeAlias
 
 import msgspec
 
-from coordd.messages import acl, archive, copies, datacenter, groups, keyspace
+from coordd.messages import acl, archive, datacenter, groups, keyspace, mirror
 from coordd.messages import prepared_query as prepared
 from coordd.messages.autopilot import SetAutopilot
 from coordd.messages.coordinate import UpdateCoordinates as UpdateCoordinates
@@ -29,8 +29,6 @@ from coordd.messages.definition import LaterFields as LaterFields
 from coordd.messages.definition import ServiceDefinition as ServiceDefinition
 from coordd.messages.definition import ServiceDetails as ServiceDetails
 from coordd.messages.event import FireEvent
-from coordd.messages.later_fields import encode as encode
-from coordd.messages.later_fields import since
 from coordd.messages.lock import AcquiredLocks as AcquiredLocks
 from coordd.messages.lock import AcquireLocks as AcquireLocks
 from coordd.messages.lock import ForceLockRelease as ForceLockRelease
@@ -43,6 +41,8 @@ from coordd.messages.shapes import CommandOfLevel1, CommandOfLevel2
 from coordd.messages.shapes import RecordShape as _Record
 from coordd.messages.timeline import BringPast as BringPast
 from coordd.messages.timeline import NoteLeader as NoteLeader
+from coordd.messages.versioned_fields import encode as encode
+from coordd.messages.versioned_fields import since
 from coordd.types import Index, Term
 
 SessionBehavior: TypeAlias = Literal["release", "delete"]
@@ -356,12 +356,12 @@ Command: TypeAlias = (
     | datacenter.JoinDatacenter
     | datacenter.RenewDatacenter
     | datacenter.LeaveDatacenter
-    | copies.FollowKeys
-    | copies.PromoteKeys
-    | copies.UnfollowKeys
-    | copies.ForgetAside
-    | copies.YieldKeys
-    | copies.CopyKeys
+    | mirror.FollowKeys
+    | mirror.PromoteKeys
+    | mirror.UnfollowKeys
+    | mirror.ForgetAside
+    | mirror.YieldKeys
+    | mirror.CopyKeys
     | NoteLeader
     | groups.AddGroup
     | groups.RemoveGroup

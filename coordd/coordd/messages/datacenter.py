@@ -21,8 +21,8 @@ from typing import Annotated
 
 import msgspec
 
-from coordd.messages.later_fields import since
 from coordd.messages.shapes import CommandOfLevel7, RecordShape, Row, Wire
+from coordd.messages.versioned_fields import since
 from coordd.types import Index
 
 

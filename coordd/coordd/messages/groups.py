@@ -1,11 +1,11 @@
 """Groups: other clusters on the same servers, each with prefixes of its own.
 
     AddGroup("metrics", …)             each server runs another one beside itself: the group metrics
-    FollowKeys("metrics/", "main")     asked of the group: it copies the keys (`copies.py`)
+    FollowKeys("metrics/", "main")     asked of the group: it copies the keys (`mirror.py`)
     MoveKeys("metrics/", "metrics")    asked here: from now on the keys are not read or written here.
                                        The group copies what is left, and is in charge then
 
-The *home* of a prefix is the cluster in which its keys live, and `homes.py` decides where a request
+The *home* of a prefix is the cluster in which its keys live, and `shard_map.py` decides where a request
 belongs. A cluster refuses a request for keys that live elsewhere with `moved`. Clients then ask for
 the homes (`ListGroups`), and go there. Services, sessions, locks and tokens stay in the first
 cluster.

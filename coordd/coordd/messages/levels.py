@@ -15,16 +15,16 @@ To add a kind of command, a field, a limit, or anything else that decides what a
 1. Raise `SUPPORTED` by one, unless the newest level was never in use. Levels that have been in
    use never change (docs/cluster.md lists them).
 2. Base a new kind on the shape of that level (`shapes.py`). Mark a new field with
-   `since(level)` (`later_fields.py`).
+   `since(level)` (`versioned_fields.py`).
 3. Where old commands now apply differently, ask `rows.feature_level` and keep the old way for
    older logs.
-4. Record the log of the new level: `python -m tests.state.recording`.
+4. Record the log of the new level: `python -m tests.unit.state.recording`.
 """
 
 from typing import get_args
 
 from coordd.messages.command import Command
-from coordd.messages.later_fields import fields_level
+from coordd.messages.versioned_fields import fields_level
 
 FIRST = 1
 SUPPORTED = 11

@@ -16,8 +16,8 @@ from typing import Annotated, Literal, TypeAlias
 
 import msgspec
 
-from coordd.messages.later_fields import since
 from coordd.messages.shapes import CommandOfLevel1, CommandOfLevel5, RecordShape, Row, Wire
+from coordd.messages.versioned_fields import since
 from coordd.types import Index
 
 MOST_LOCKS = 32

@@ -9,7 +9,7 @@ from typing import TypeAlias
 
 import msgspec
 
-from coordd.messages.founding import FoundingNote
+from coordd.messages.bootstrap import FoundingNote
 from coordd.messages.levels import FIRST
 from coordd.types import End, Index, LogSlice, ServerId, SnapshotMeta, Term
 
@@ -117,7 +117,7 @@ class Heartbeat(Message, frozen=True, tag="hb"):
     """Silent followers, for the next leader: they may come back when it leads."""
     clock_ahead: float | None = None
     """How many seconds the follower's clock is ahead of those of the other servers, or 0. None if
-    that is unknown (`server/leader/clocks.py`)."""
+    that is unknown (`server/consensus/clock_skew.py`)."""
 
 
 class HeartbeatResponse(Message, frozen=True, tag="hr"):

@@ -4,15 +4,15 @@ A *template* answers to every name that begins with its own, and its texts may r
 (`query_templates.py`). For example, a template `geo-` can answer to `geo-web` and `geo-db`.
 
 To run a query takes two requests: `FindPreparedQuery` returns the query, and `ServiceHealth` the
-instances from which it chooses (`query_choice.py`). Anybody who knows the name of a query may run
+instances from which it chooses (`query_selection.py`). Anybody who knows the name of a query may run
 it, but only those with the right to read it see its rules. Others get an outline, and the servers
 choose the instances for them.
 """
 
 from typing import Annotated
 
-from coordd.messages.later_fields import since
 from coordd.messages.shapes import CommandOfLevel2, RecordShape, Row, Wire
+from coordd.messages.versioned_fields import since
 from coordd.types import Index
 
 OUTLINE = "hidden"

@@ -4,7 +4,7 @@ here too. They have a defined order, so all servers answer alike at the same ind
 from typing import TypeAlias
 
 from coordd.messages import acl_query as acl
-from coordd.messages import copies, keyspace
+from coordd.messages import keyspace, mirror
 from coordd.messages import prepared_query as prepared
 from coordd.messages.autopilot import GetAutopilot
 from coordd.messages.command import Step
@@ -195,9 +195,9 @@ Query: TypeAlias = (
     | keyspace.KvRead
     | keyspace.ListKvEvents
     | keyspace.GetHistory
-    | copies.ReadCopy
-    | copies.ListCopies
-    | copies.ListAside
+    | mirror.ReadCopy
+    | mirror.ListCopies
+    | mirror.ListAside
     | ListTimeline
     | ListGroups
 )

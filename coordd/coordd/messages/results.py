@@ -4,7 +4,7 @@ from collections.abc import Iterable, Sequence
 from typing import Literal, TypeAlias
 
 from coordd.messages import acl_query as acl
-from coordd.messages import copies
+from coordd.messages import mirror
 from coordd.messages import prepared_query as prepared
 from coordd.messages.autopilot import AutopilotInfo
 from coordd.messages.command import (
@@ -364,9 +364,9 @@ QueryResult: TypeAlias = (
     | KvOutcome
     | KvEvents
     | HistoryInfo
-    | copies.CopyPart
-    | copies.Copies
-    | copies.Aside
+    | mirror.CopyPart
+    | mirror.Copies
+    | mirror.Aside
     | Timeline
     | Groups
 )

@@ -14,7 +14,7 @@ from typing import NamedTuple
 import msgspec
 
 from coordd.messages.command import CheckDefinition, CheckDetails, LaterFields, ServiceDefinition, ServiceDetails
-from coordd.settings.forms import is_host
+from coordd.settings.formats import is_host
 
 NAME_LENGTH = 128
 TEXT_LENGTH = 8 * 1024

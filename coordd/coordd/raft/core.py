@@ -1,7 +1,7 @@
 """The consensus core, as one function: `step(event, now) -> Output`.
 
 The core is pure. It has no clock, disk, network or thread, and its only source of chance is the
-`Rng` it is given. The driver (`server/node.py`) steps it with what has happened, such as a message
+`Rng` it is given. The driver (`server/consensus/node.py`) steps it with what has happened, such as a message
 that was received, and then does what the `Output` asks, such as writing entries to the disk.
 
 A write at a leader takes four steps:

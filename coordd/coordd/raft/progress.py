@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from coordd.messages.peer import Absent
-from coordd.raft.window import Window
+from coordd.raft.flow_control import Window
 from coordd.types import End, Index, ServerId
 
 FULL = -1

@@ -11,7 +11,7 @@ Three servers, s1 leads in term 7, and all logs end at entry 100. A client write
 
 If s3 was away and its log ends at 90, it rejects the message and names its last entry. s1 goes back
 to it and asks with one message at a time ("probe") until both logs agree. Then it streams entries
-again without waiting for each answer ("replicate"), as many as the window allows (`window.py`).
+again without waiting for each answer ("replicate"), as many as the window allows (`flow_control.py`).
 What s1 has compacted already goes as a snapshot.
 
 The leader's handlers only change state. `flush` sends what the followers may have, once at the end
@@ -25,10 +25,10 @@ from coordd.messages.entry import CONFIGURATION, decode_configuration
 from coordd.messages.peer import Absent, AppendEntries, AppendResponse, Heartbeat, HeartbeatResponse
 from coordd.raft import priority, reads, snapshots
 from coordd.raft.events import EntriesRead
+from coordd.raft.flow_control import Window
 from coordd.raft.output import ReadEntries
 from coordd.raft.progress import Progress, ProgressState
 from coordd.raft.replica import Leadership, Replica
-from coordd.raft.window import Window
 from coordd.types import Index, LogSlice, ServerId, Term
 
 # --- leader -----------------------------------------------------------------------------------------------------------

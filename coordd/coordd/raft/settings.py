@@ -39,7 +39,7 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
     max_append_entries: int = 1024
     max_append_bytes: int = 1024 * 1024
     min_inflight_messages: int = 2
-    """The smallest window: appends to one follower that may wait for an answer (`window.py`)."""
+    """The smallest window: appends to one follower that may wait for an answer (`flow_control.py`)."""
     max_inflight_messages: int = 64
     """The largest window."""
     max_inflight_bytes: int = 16 * 1024 * 1024

@@ -5,16 +5,16 @@ The simulator and the tests pass replacements, and run the same code. The caller
 node and runs the loop.
 """
 
+from coordd.server.consensus.node import Node
+from coordd.server.deps import Ports
 from coordd.server.leader.duties import LeaderDuties
 from coordd.server.leader.heartbeats import BeatRelay
-from coordd.server.maintenance.snapshots import Snapshots
 from coordd.server.maintenance.state_maintenance import StateMaintenance
 from coordd.server.members.feature_levels import Levels
-from coordd.server.node import Node
-from coordd.server.ports import Ports
-from coordd.server.requests.client_side import ClientSide
+from coordd.server.requests.client_handler import ClientSide
 from coordd.server.requests.log_reader import LogReader
 from coordd.server.requests.operator import Operator
+from coordd.server.snapshots.transfer import Snapshots
 from coordd.state.machine import Machine
 from coordd.types import Index
 

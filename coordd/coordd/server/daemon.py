@@ -27,46 +27,46 @@ from functools import partial
 import msgspec
 
 from coordd.errors import DamagedError, DiskFullError
-from coordd.names.resolver import Resolver
 from coordd.processes.log_output import Log
-from coordd.processes.service_manager import ServiceManager
+from coordd.processes.sd_notify import ServiceManager
 from coordd.raft.core import Raft
 from coordd.raft.output import Fact
+from coordd.resolver.hosts import Resolver
 from coordd.server.assembly import Parts
-from coordd.server.doors import Doors
+from coordd.server.bootstrap.driver import Founders
+from coordd.server.deps import Ports
 from coordd.server.gateway import start_process
-from coordd.server.groups.belonging import Belonging
-from coordd.server.groups.groups import Groups, start_server
+from coordd.server.groups.root_link import Belonging
 from coordd.server.groups.settings import GroupSettings
-from coordd.server.maintenance.refill import others_of
-from coordd.server.members.founders import Founders
+from coordd.server.groups.supervisor import Groups, start_server
+from coordd.server.listeners import Doors
 from coordd.server.members.handshake import Handshake, introduction
 from coordd.server.members.identity_check import (
     own_key_pair,
     require_listed_key,
     require_membership,
 )
-from coordd.server.members.links import PeerLinks, own_hosts_in, seeds_in
-from coordd.server.members.notices import Notices, tell_changes
-from coordd.server.members.peer_side import PeerSide
-from coordd.server.members.roster import Roster, contacts_in, moved_in, new_keys_in
 from coordd.server.members.server_discovery import ServerDiscovery
-from coordd.server.ports import Ports
+from coordd.server.notices import Notices, tell_changes
+from coordd.server.peer_handler import PeerSide
+from coordd.server.peers.links import PeerLinks, own_hosts_in, seeds_in
+from coordd.server.peers.roster import Roster, contacts_in, moved_in, new_keys_in
 from coordd.server.reload import Reload
-from coordd.server.requests.client_side import ClientAnswers
-from coordd.server.requests.told_rights import ToldRights
+from coordd.server.requests.client_handler import ClientAnswers
+from coordd.server.rpc.delegated_acl import ToldRights
+from coordd.server.runtime.metrics import Observed, log_event
+from coordd.server.runtime.small_writes import SmallWrites
+from coordd.server.runtime.worker_thread import Helper
 from coordd.server.settings import MIB, ServerSettings, core_settings
-from coordd.server.surroundings.helper import Helper
-from coordd.server.surroundings.observed import Observed, log_event
-from coordd.server.surroundings.small_writes import SmallWrites
+from coordd.server.snapshots.resync import others_of
 from coordd.state.machine import Machine
 from coordd.storage.examine import DATABASE
 from coordd.storage.identity import Identity
 from coordd.storage.log_store import LogStore
-from coordd.storage.pace import Pace
 from coordd.storage.recovery import Recovered
 from coordd.storage.reserve import Reserve
 from coordd.storage.snapshot_store import SnapshotStore
+from coordd.storage.throttle import Pace
 from coordd.storage.writer import ChainFound, LogRead, LogWriter, WriterFailed
 from coordd.transport.clients import Poller, Wakeup
 from coordd.transport.pipe import Pipe

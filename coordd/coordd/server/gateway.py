@@ -14,25 +14,25 @@ from typing import NamedTuple
 import msgspec
 
 from coordd.access.authorizer import ALLOW_ALL
+from coordd.backoff import time_to_work
 from coordd.errors import BusyError, InvalidError, NoPathError, OutcomeUnknownError, RequestError, TransportError
 from coordd.messages import gateway
 from coordd.messages.client import Read, ReadResult, ReplyBody, Servers, ServersRequest, Write
 from coordd.messages.codec import asked_elsewhere, decode_body, elsewhere
 from coordd.messages.command import Command, command_decoder
-from coordd.messages.copies import Copies, CopyKeys, ListCopies
 from coordd.messages.datacenter import DatacenterInfo, Elsewhere, RenewDatacenter
 from coordd.messages.entry import UNREADABLE
 from coordd.messages.groups import EndMove
+from coordd.messages.mirror import Copies, CopyKeys, ListCopies
 from coordd.messages.prepared_query import PreparedQuery
 from coordd.messages.query import TokenRules
 from coordd.messages.value_count import decoded_size
-from coordd.pause import time_to_work
-from coordd.places import OF_CONNECTION, OF_STRANGERS, OF_TOKEN, Accepted, Caller
-from coordd.server.node import Node
-from coordd.server.ports import Ports
+from coordd.quotas import OF_CONNECTION, OF_STRANGERS, OF_TOKEN, Accepted, Caller
+from coordd.server.consensus.node import Node
+from coordd.server.deps import Ports
 from coordd.server.requests.quotas import Quota
-from coordd.server.requests.waiting import Waiter, Waits, error_body
-from coordd.server.surroundings.child import Process, Restarts, start_child
+from coordd.server.rpc.replies import Waiter, Waits, error_body
+from coordd.server.runtime.child_process import Process, Restarts, start_child
 from coordd.state.schema import DatacenterRow
 from coordd.transport.pipe import Pipe
 

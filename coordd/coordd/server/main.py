@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING
 from coordd.errors import ConfigError, CoorddError, InUseError, StorageError, UnsupportedError
 from coordd.processes.log_output import open_log, write_in_background
 from coordd.processes.process import begin, collect_seldom
-from coordd.processes.service_manager import ServiceManager
+from coordd.processes.sd_notify import ServiceManager
 from coordd.server.settings import ServerSettings
 from coordd.settings.environment import SERVER, is_given, load_settings, unknown_variables
 from coordd.version import ShowVersion
@@ -89,7 +89,7 @@ def run(
         return _prepare_refill(settings)
     from coordd.server.daemon import Daemon
     from coordd.server.members.identity_check import require_own_name
-    from coordd.server.surroundings.fitting import fitted_to_disk, fitted_to_memory
+    from coordd.server.runtime.autosize import fitted_to_disk, fitted_to_memory
 
     def fit(wanted: ServerSettings) -> ServerSettings:
         return fitted_to_memory(fitted_to_disk(replace(wanted, log_format=options.log_format or wanted.log_format)))
@@ -158,7 +158,7 @@ def _check(settings: ServerSettings, doubts: list[str], *, with_files: bool) -> 
 def _faults(settings: ServerSettings, with_files: bool) -> Iterator[str]:
     """Yield everything that is wrong with the settings, and with the files that they name."""
     from coordd.processes.audit_file import demand_writable
-    from coordd.server.doors import cluster_secret
+    from coordd.server.listeners import cluster_secret
     from coordd.transport.security import is_there, load_key_file
 
     examples = [one.name for one in settings.servers if one.public_key.startswith(_EXAMPLE_KEY)]
@@ -186,7 +186,7 @@ def _faults(settings: ServerSettings, with_files: bool) -> Iterator[str]:
 
 def _prepare_refill(settings: ServerSettings) -> int:
     """Set a damaged log aside, for `--refill`. Only an operator may order this, once."""
-    from coordd.storage.refill import KEPT, forget_log
+    from coordd.storage.resync import KEPT, forget_log
 
     if settings.join is None and len(settings.servers) < 2:
         return _refuse(

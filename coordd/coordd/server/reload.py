@@ -7,10 +7,10 @@ import msgspec
 from coordd.errors import ConfigError
 from coordd.processes.audit_file import demand_writable
 from coordd.processes.log_output import set_level
-from coordd.processes.service_manager import ServiceManager
+from coordd.processes.sd_notify import ServiceManager
 from coordd.server.assembly import Parts
-from coordd.server.members.roster import contacts_in, moved_in, new_keys_in
-from coordd.server.ports import Ports
+from coordd.server.deps import Ports
+from coordd.server.peers.roster import contacts_in, moved_in, new_keys_in
 from coordd.server.settings import MIB, ServerSettings, core_settings
 from coordd.settings.config import differences
 from coordd.transport.security import load_key_file

@@ -9,11 +9,11 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import ClassVar
 
-from coordd.names.resolver import is_numeric, means_all
 from coordd.processes.audit_file import AuditSettings
-from coordd.processes.data_folder import SERVER, UNNAMED_HOSTS, find_data, server_in
+from coordd.processes.data_dir import SERVER, UNNAMED_HOSTS, find_data, server_in
 from coordd.raft.settings import RaftSettings as CoreSettings
-from coordd.server.members.meeting_settings import MeetingSettings
+from coordd.resolver.hosts import is_numeric, means_all
+from coordd.server.join_settings import MeetingSettings
 from coordd.settings.config import ADDRESS, NAME, PUBLIC_KEY, SERVER_ADDRESS, setting, table
 
 KIB = 1024

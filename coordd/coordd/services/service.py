@@ -9,7 +9,7 @@ import msgspec
 from coordd.messages.command import FieldValue, ServiceDefinition
 from coordd.messages.validation import MAX_PORT, MAX_WEIGHT
 from coordd.settings.config import HOST, TEXT, UNSET, Setting
-from coordd.settings.forms import ELSEWHERE
+from coordd.settings.formats import ELSEWHERE
 
 Document: TypeAlias = Literal["agent", "entry", "flat", "node", "check"]
 """The documents in which Consul's API shows these things: a service at its agent, as part of a node

@@ -38,9 +38,9 @@ from types import MappingProxyType
 from typing import Any, NamedTuple, TypeVar, dataclass_transform
 
 from coordd.errors import ConfigError
-from coordd.settings.forms import *  # noqa: F403  # programs import them from here
-from coordd.settings.forms import Form
-from coordd.settings.odd_characters import character_fault
+from coordd.settings.confusables import character_fault
+from coordd.settings.formats import *  # noqa: F403  # programs import them from here
+from coordd.settings.formats import Form
 
 MAX_FILE_BYTES = 1024 * 1024
 UNSET: Any = dataclasses.MISSING

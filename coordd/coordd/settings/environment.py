@@ -31,7 +31,7 @@ from typing import TypeVar
 
 from coordd.errors import ConfigError
 from coordd.settings.config import Given, Row, build, describe, from_text, is_table, load, read_text
-from coordd.settings.forms import without_quotes
+from coordd.settings.formats import without_quotes
 
 SERVER, AGENT = "COORDD_", "COORDD_AGENT_"
 """Prefixes of the variables."""

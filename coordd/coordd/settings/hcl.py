@@ -22,7 +22,7 @@ import textwrap
 from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
-from coordd.settings.odd_characters import character_fault
+from coordd.settings.confusables import character_fault
 
 _TOKEN = re.compile(
     r"""(?:\s++|\#[^\n]*+|//[^\n]*+|/\*.*?\*/)*+

@@ -14,19 +14,19 @@ from coordd.errors import invariant
 from coordd.messages import acl as access
 from coordd.messages import archive, autopilot, datacenter, event, keyspace, lock, prepared_query
 from coordd.messages import command as c
-from coordd.messages import copies as copy_messages
 from coordd.messages import groups as group_messages
+from coordd.messages import mirror as copy_messages
 from coordd.messages.command import Command, CommandResult, Done
 from coordd.messages.keyspace import KvOutcome
 from coordd.messages.query import Transacted
 from coordd.state import groups, levels, settings
 from coordd.state.access import acl, enrolment, permissions, roles
 from coordd.state.access.permissions import ACL_WRITE, INTERNAL, OPERATOR_WRITE, Needs, Permissions, nothing
-from coordd.state.backups import restoring
-from coordd.state.clients import Clients
-from coordd.state.datacenters import copies, datacenters
+from coordd.state.backups import restore
+from coordd.state.datacenters import datacenters, mirror
+from coordd.state.dedup import Clients
 from coordd.state.events import events, timeline
-from coordd.state.keys import history, kv, operations, transactions
+from coordd.state.keys import etcd_operations, kv, mvcc, transactions
 from coordd.state.limits import Refused
 from coordd.state.locks import forced_release, locks, sessions
 from coordd.state.rows import Rows
@@ -70,9 +70,9 @@ _ROWS = (
     Kind(lock.ForceLockRelease, forced_release.apply, OPERATOR_WRITE, frees_space=True),
     Kind(c.RegisterClient, Clients.register, permissions.REGISTER, frees_space=True),  # to remove something once only
     Kind(c.ExpireClients, Clients.expire, INTERNAL, frees_space=True),
-    Kind(keyspace.KvChange, operations.change, permissions.key_change),  # frees space if it only deletes
-    Kind(keyspace.SetHistory, history.configure, permissions.set_history, frees_space=True),
-    Kind(keyspace.CompactHistory, history.compact, OPERATOR_WRITE, frees_space=True),
+    Kind(keyspace.KvChange, etcd_operations.change, permissions.key_change),  # frees space if it only deletes
+    Kind(keyspace.SetHistory, mvcc.configure, permissions.set_history, frees_space=True),
+    Kind(keyspace.CompactHistory, mvcc.compact, OPERATOR_WRITE, frees_space=True),
     Kind(
         c.Transaction, transactions.apply, partial(permissions.transaction, of_change=_needed)
     ),  # frees space if its steps do
@@ -85,10 +85,10 @@ _ROWS = (
     ),
     Kind(event.FireEvent, events.fire, permissions.event_write),
     Kind(autopilot.SetAutopilot, settings.set_autopilot, OPERATOR_WRITE),
-    Kind(archive.BeginRestore, restoring.begin, ACL_WRITE),
-    Kind(archive.RestoreRows, restoring.add, ACL_WRITE),
-    Kind(archive.FinishRestore, restoring.finish, ACL_WRITE),
-    Kind(archive.ClearRestore, restoring.clear, ACL_WRITE, frees_space=True),
+    Kind(archive.BeginRestore, restore.begin, ACL_WRITE),
+    Kind(archive.RestoreRows, restore.add, ACL_WRITE),
+    Kind(archive.FinishRestore, restore.finish, ACL_WRITE),
+    Kind(archive.ClearRestore, restore.clear, ACL_WRITE, frees_space=True),
     Kind(c.AclBootstrap, acl.start, nothing),  # refused if done again, with a better reason than a missing right
     Kind(c.AclPutPolicy, acl.put_policy, ACL_WRITE),
     Kind(c.AclDeletePolicy, acl.delete_policy, ACL_WRITE, frees_space=True),
@@ -111,15 +111,15 @@ _ROWS = (
     Kind(datacenter.JoinDatacenter, datacenters.join, datacenters.lets_in),
     Kind(datacenter.RenewDatacenter, datacenters.renew, datacenters.renews),
     Kind(datacenter.LeaveDatacenter, datacenters.leave, OPERATOR_WRITE, frees_space=True),
-    Kind(copy_messages.FollowKeys, copies.follow, copies.operates_prefix),
-    Kind(copy_messages.PromoteKeys, copies.promote, copies.operates_prefix),
-    Kind(copy_messages.UnfollowKeys, copies.unfollow, copies.operates_prefix, frees_space=True),
-    Kind(copy_messages.ForgetAside, copies.forget_aside, copies.operates_prefix, frees_space=True),
-    Kind(copy_messages.YieldKeys, copies.yield_keys, copies.yields_prefix),
-    Kind(copy_messages.CopyKeys, copies.copy_keys, INTERNAL),
+    Kind(copy_messages.FollowKeys, mirror.follow, mirror.operates_prefix),
+    Kind(copy_messages.PromoteKeys, mirror.promote, mirror.operates_prefix),
+    Kind(copy_messages.UnfollowKeys, mirror.unfollow, mirror.operates_prefix, frees_space=True),
+    Kind(copy_messages.ForgetAside, mirror.forget_aside, mirror.operates_prefix, frees_space=True),
+    Kind(copy_messages.YieldKeys, mirror.yield_keys, mirror.yields_prefix),
+    Kind(copy_messages.CopyKeys, mirror.copy_keys, INTERNAL),
     Kind(group_messages.AddGroup, groups.add, OPERATOR_WRITE),
     Kind(group_messages.RemoveGroup, groups.remove, groups.removes, frees_space=True),
-    Kind(group_messages.MoveKeys, groups.move, copies.operates_prefix),
+    Kind(group_messages.MoveKeys, groups.move, mirror.operates_prefix),
     Kind(group_messages.BelongTo, groups.belong, INTERNAL),
     Kind(group_messages.EndMove, groups.end_move, INTERNAL),
 )
@@ -138,7 +138,7 @@ def frees_space(command: Command) -> bool:
     if isinstance(command, c.Transaction):
         return all(step.change is None or frees_space(step.change) for step in command.steps)
     if isinstance(command, keyspace.KvChange):
-        return operations.only_deletes(command.operation)
+        return etcd_operations.only_deletes(command.operation)
     return _KINDS[type(command)].frees_space
 
 

@@ -2,7 +2,7 @@
 
 Both clusters know a group's secret, which a leader has drawn. With it they copy the keys that move
 from each other, and do nothing else. A prefix has one home in each cluster's state. The old home
-lets go first, in its log. The new one is in charge once it has applied the last part (`copies.py`).
+lets go first, in its log. The new one is in charge once it has applied the last part (`mirror.py`).
 """
 
 from hashlib import sha256
@@ -10,7 +10,6 @@ from hashlib import sha256
 from coordd.access.authorizer import Authorizer
 from coordd.errors import ConflictError, InvalidError
 from coordd.messages.command import Command, Done
-from coordd.messages.copies import YieldKeys
 from coordd.messages.datacenter import ServerElsewhere
 from coordd.messages.groups import (
     AddGroup,
@@ -24,10 +23,11 @@ from coordd.messages.groups import (
     RemoveGroup,
 )
 from coordd.messages.keyspace import prefix_end
+from coordd.messages.mirror import YieldKeys
 from coordd.messages.query import KvList, Query
 from coordd.state.access.permissions import OPERATOR_WRITE, Permission, Permissions
-from coordd.state.datacenters.copying import overlapping
-from coordd.state.keys.history import position as history_position
+from coordd.state.datacenters.mirror_rules import overlapping
+from coordd.state.keys.mvcc import position as history_position
 from coordd.state.keys.ranges import keys_within
 from coordd.state.limits import Refused, check_name, check_text
 from coordd.state.rows import Rows, from_json, to_json

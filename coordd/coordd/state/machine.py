@@ -39,7 +39,6 @@ from coordd.access.authorizer import Authorizer
 from coordd.errors import DamagedError, DiskFullError, InternalError, InvariantError, StorageError, invariant
 from coordd.messages.archive import FinishRestore
 from coordd.messages.command import Command, Failure, Transaction, command_decoder
-from coordd.messages.copies import FollowKeys
 from coordd.messages.entry import (
     COMMAND,
     CONFIGURATION,
@@ -51,15 +50,16 @@ from coordd.messages.entry import (
 )
 from coordd.messages.keyspace import KvRead
 from coordd.messages.levels import FIRST
+from coordd.messages.mirror import FollowKeys
 from coordd.messages.prepared_query import PreparedQuery
 from coordd.messages.query import Health, Query, QueryResult, ServiceHealth
-from coordd.services.query_choice import chosen
+from coordd.services.query_selection import chosen
 from coordd.state import queries
 from coordd.state.access.acl import accessor_is_free
 from coordd.state.access.authorizers import Authorizers
-from coordd.state.clients import Clients
 from coordd.state.commands import Commands, Result
-from coordd.state.datacenters import copies
+from coordd.state.datacenters import mirror
+from coordd.state.dedup import Clients
 from coordd.state.events import timeline
 from coordd.state.file.connections import (
     FAILURES,
@@ -74,7 +74,7 @@ from coordd.state.file.connections import (
 from coordd.state.file.scrub import fault_of
 from coordd.state.file.tables import MODULUS
 from coordd.state.keys.read_ahead import ReadAhead
-from coordd.state.leader_questions import LeaderQuestions
+from coordd.state.leader_queries import LeaderQuestions
 from coordd.state.levels import require_format, require_supported
 from coordd.state.limits import Limits, Refused
 from coordd.state.locks import locks, sessions
@@ -407,7 +407,7 @@ class Machine(LeaderQuestions):
 
     def begins_to_follow(self, command: FollowKeys) -> bool:
         """Return whether the command closes keys here that another datacenter writes."""
-        return copies.begins(self._rows, command)
+        return mirror.begins(self._rows, command)
 
     def refusal(self, command: Command, date: int = 0) -> Failure | None:
         """Return the failure that a command without permissions is sure to have, or None. An

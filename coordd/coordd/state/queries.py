@@ -14,11 +14,11 @@ from coordd.errors import invariant, request_error
 from coordd.messages import query as q
 from coordd.messages.acl_query import ExplainTokens, ListAuthMethods, ListBindingRules, ListRoles, OwnToken
 from coordd.messages.autopilot import GetAutopilot
-from coordd.messages.copies import ListAside, ListCopies, ReadCopy
 from coordd.messages.event import ListEvents
 from coordd.messages.groups import ListGroups
 from coordd.messages.keyspace import GetHistory, KvRead, ListKvEvents
 from coordd.messages.lock import GetLockGraph, ListSessionLocks
+from coordd.messages.mirror import ListAside, ListCopies, ReadCopy
 from coordd.messages.prepared_query import FindPreparedQuery, ListPreparedQueries, PreparedQueries
 from coordd.messages.results import Troubles
 from coordd.messages.timeline import ListTimeline
@@ -28,18 +28,18 @@ from coordd.state.access import permissions, scopes, visible
 from coordd.state.access import queries as acl_queries
 from coordd.state.access.permissions import ACL_READ, OPERATOR_READ, Needs, Permission, Permissions, nothing
 from coordd.state.access.scopes import Scope, narrowed, see, whole
-from coordd.state.datacenters import copies
+from coordd.state.datacenters import mirror
 from coordd.state.events import events, timeline
 from coordd.state.events.wall_clock import WallClock
 from coordd.state.file.indexes import OWNER
-from coordd.state.keys import history, kv, operations, revisions, transactions
+from coordd.state.keys import etcd_operations, kv, mvcc, mvcc_reads, transactions
 from coordd.state.limits import Refused
-from coordd.state.locks import graph as lock_graph
+from coordd.state.locks import deadlock as lock_graph
 from coordd.state.locks import views as lock_views
 from coordd.state.rows import Rows, from_json, to_json
 from coordd.state.schema import CheckRow, LockRow, ServiceRow, SessionRow
 from coordd.state.services import health, prepared_queries
-from coordd.state.services.spelling import known_ids_in_step
+from coordd.state.services.case_folding import known_ids_in_step
 from coordd.state.topics import KV, KV_PREFIX, Topic, fold, topic_to_watch
 
 _FEW = 8
@@ -450,23 +450,23 @@ _KINDS: dict[type, _Kind] = {
         lambda query: ((KV_PREFIX, query.prefix),),
         lambda query: (Permission("key", query.prefix, "read", prefix=True),),
     ),
-    KvRead: _Kind(operations.read, lambda query: operations.topics(query.operation), whole, permissions.key_operation),
+    KvRead: _Kind(
+        etcd_operations.read, lambda query: etcd_operations.topics(query.operation), whole, permissions.key_operation
+    ),
     ListKvEvents: _Kind(
-        revisions.events,
+        mvcc_reads.events,
         lambda query: (topic_to_watch(query.key, query.end), ("settings",)),
         whole,
         permissions.range_read,
     ),
-    ReadCopy: _Kind(copies.read, lambda query: ((KV_PREFIX, query.prefix),), whole, copies.copies_prefix),
+    ReadCopy: _Kind(mirror.read, lambda query: ((KV_PREFIX, query.prefix),), whole, mirror.copies_prefix),
     ListCopies: _Kind(
-        copies.listed,
+        mirror.listed,
         lambda query: (("copies",), ("datacenters",)),
         lambda query: (Permission("key", "", "read", prefix=True),),
     ),
-    ListAside: _Kind(copies.aside, _on("copies"), whole, permissions.tree_read),
-    GetHistory: _Kind(
-        history.information, lambda query: (("settings",), (KV_PREFIX, "")), whole, permissions.SOME_READ
-    ),
+    ListAside: _Kind(mirror.aside, _on("copies"), whole, permissions.tree_read),
+    GetHistory: _Kind(mvcc.information, lambda query: (("settings",), (KV_PREFIX, "")), whole, permissions.SOME_READ),
     q.ListNodes: _Kind(_list_nodes, _on("nodes"), lambda query: (see("node"),)),
     q.NodeCatalog: _Kind(
         _node_catalog,

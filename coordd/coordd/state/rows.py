@@ -12,8 +12,8 @@ from typing import Any
 
 import msgspec
 
-from coordd.messages.homes import Homes
 from coordd.messages.levels import FIRST
+from coordd.messages.shard_map import Homes
 from coordd.state.file.connections import FAILURES, LASTING, storage_error
 from coordd.state.file.indexes import INDEX_NAMES, INDEXES
 from coordd.state.file.tables import SqlValue, Table
@@ -53,7 +53,7 @@ class Rows(Tables):
             setattr(self, name, Table(connection, touched, name, row, facts.key))
         self.tables: tuple[Table[Any], ...] = tuple(getattr(self, name) for name in TABLES)
         self.staged = {one.name: one.twin(f"restored_{one.name}") for one in self.tables if one.name in ARCHIVED}
-        """The tables `restored_…`, by the name of the table that gets their rows (`restoring.py`)."""
+        """The tables `restored_…`, by the name of the table that gets their rows (`restore.py`)."""
         self.tables += tuple(self.staged.values())
         self.index: Index = 0
         """Index of the entry that is being applied, or was applied last."""

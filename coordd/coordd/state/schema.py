@@ -351,7 +351,7 @@ class DatacenterTokenRow(NamedTuple):
 
 
 class RestoreRow(NamedTuple):
-    """A restore (`restoring.py`). There is one row for the restore under way, and one for the last
+    """A restore (`restore.py`). There is one row for the restore under way, and one for the last
     that has finished."""
 
     name: str

@@ -23,7 +23,7 @@ from coordd.state.keys.kv import unsigned
 from coordd.state.keys.schema import KvRow
 from coordd.state.rows import Rows, from_json
 from coordd.state.schema import CheckRow, CoordinateRow, NodeRow, ServiceRow, SessionRow
-from coordd.state.services import later
+from coordd.state.services import extension_fields
 from coordd.state.topics import key_range
 
 _LARGEST_LIST = MAX_FRAME_BYTES // 2
@@ -42,7 +42,7 @@ def node(rows: Rows, row: NodeRow) -> NodeInfo:
         tagged_addresses=from_json(row.tagged_addresses),
         create_index=row.create_index,
         modify_index=row.modify_index,
-        later=later.values_of(rows, row.node, "node", ""),
+        later=extension_fields.values_of(rows, row.node, "node", ""),
     )
 
 
@@ -67,7 +67,7 @@ def service(rows: Rows, row: ServiceRow) -> ServiceInfo:
         row.create_index,
         row.modify_index,
         *((details.kind, details.mesh_for, details.mesh) if details is not None else ("", "", "")),
-        later=later.values_of(rows, row.node, "service", row.id),
+        later=extension_fields.values_of(rows, row.node, "service", row.id),
     )
 
 
@@ -97,7 +97,7 @@ def check(rows: Rows, row: CheckRow, owner: ServiceRow | None, clock: WallClock 
         create_index=row.create_index,
         modify_index=row.modify_index,
         definition=details.definition if details is not None else "",
-        later=later.values_of(rows, row.node, "check", row.id),
+        later=extension_fields.values_of(rows, row.node, "check", row.id),
         since=_since(rows, row, clock) if clock is not None else 0,
     )
 

@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from coordd.errors import InUseError, StorageError
-from coordd.processes.data_folder import SERVER, close_to_others
+from coordd.processes.data_dir import SERVER, close_to_others
 from coordd.processes.file_access import exists, is_folder
 from coordd.storage.failures import storing, sync_file
 

@@ -23,10 +23,10 @@ import msgspec
 
 from coordd.errors import DiskFullError, StorageError
 from coordd.processes.file_access import exists
-from coordd.storage.chain import rows_of
+from coordd.storage.checksum import rows_of
 from coordd.storage.journal import COPY_BYTES, JOURNAL, Journal, Record
 from coordd.storage.log_store import LogStore
-from coordd.storage.recent import Recent, joined
+from coordd.storage.log_tail import Recent, joined
 from coordd.types import Base, HardState, Index, LogSlice, LogWrite, Term
 
 _slice_of = attrgetter("slice")

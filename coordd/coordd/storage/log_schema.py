@@ -1,6 +1,6 @@
 """The tables of raft.db, with columns that an operator can read with `sqlite3`.
 
-SQLite does not verify its pages, so every row has a checksum: an entry has its chain (`chain.py`),
+SQLite does not verify its pages, so every row has a checksum: an entry has its chain (`checksum.py`),
 and the single rows of `hard_state` and `base` have one of their own.
 """
 

@@ -31,7 +31,7 @@ import msgspec
 from coordd.errors import DamagedError, DiskFullError, StorageError, invariant
 from coordd.processes.file_access import exists
 from coordd.storage import vacuum
-from coordd.storage.chain import Row, chain_of, rows_of
+from coordd.storage.checksum import Row, chain_of, rows_of
 from coordd.storage.examine import DATABASE, HIGH_WATER, WAL, examine
 from coordd.storage.failures import storing
 from coordd.storage.files import FolderLock, free_bytes, prepare_folder
@@ -46,8 +46,8 @@ from coordd.storage.identity import (
 )
 from coordd.storage.journal import JOURNAL, read_journal
 from coordd.storage.log_schema import store_base, store_hard_state
+from coordd.storage.log_tail import joined
 from coordd.storage.opening import create, look, open_database, prepare, read_anew
-from coordd.storage.recent import joined
 from coordd.storage.recovery import Recovered, Verdict, term_runs
 from coordd.storage.replay import replay
 from coordd.types import Base, Index, LogSlice, LogWrite, Term

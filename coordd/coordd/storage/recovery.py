@@ -22,7 +22,7 @@ import msgspec
 
 from coordd.errors import DamagedError
 from coordd.messages.entry import CONFIGURATION, UNREADABLE, decode_configuration
-from coordd.storage.chain import chain_of
+from coordd.storage.checksum import chain_of
 from coordd.storage.high_water import Mark
 from coordd.storage.log_schema import read_base, read_hard_state
 from coordd.types import Base, Configuration, HardState, Index, LogSlice, Term, TermRun

@@ -6,12 +6,12 @@ from pathlib import Path
 
 import msgspec
 
-from coordd.storage.chain import rows_of
+from coordd.storage.checksum import rows_of
 from coordd.storage.failures import storing
 from coordd.storage.high_water import Mark, read_mark
 from coordd.storage.journal import Records, read_journal
 from coordd.storage.log_schema import connect, read_base, store_hard_state
-from coordd.storage.recent import joined
+from coordd.storage.log_tail import joined
 from coordd.types import Base, Index, LogSlice
 
 _UNKNOWN = -1

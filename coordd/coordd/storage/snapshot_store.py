@@ -11,7 +11,7 @@ this module a snapshot is a number of bytes with a SHA-256; the tables are the s
 (`coordd.state`).
 
 All functions are synchronous. `build` and `IncomingSnapshot.finish` read or write whole files. They belong
-on a helper thread, release the GIL, and keep to a pace (`pace.py`). `build` also syncs as it goes,
+on a helper thread, release the GIL, and keep to a pace (`throttle.py`). `build` also syncs as it goes,
 so that a sync of the log never has to wait for a whole file of unwritten pages. `start_writeback`
 serves the same purpose.
 """
@@ -31,8 +31,8 @@ from coordd.errors import DamagedError, DiskFullError, StorageError, invariant
 from coordd.processes.file_access import exists
 from coordd.storage.failures import storing, sync_file
 from coordd.storage.files import FILE_MODE, start_writeback, sync_folder, sync_path
-from coordd.storage.pace import Pace
 from coordd.storage.reserve import room_beside
+from coordd.storage.throttle import Pace
 from coordd.storage.vacuum import prefer_portions
 from coordd.types import Base, Index, SnapshotMeta
 

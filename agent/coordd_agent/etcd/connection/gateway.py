@@ -7,7 +7,7 @@ from http import HTTPStatus
 
 import msgspec
 
-from coordd.places import Held
+from coordd.quotas import Held
 from coordd_agent.etcd.caller import Backend, Caller
 from coordd_agent.etcd.chunks import Chunk, messages
 from coordd_agent.etcd.connection.grpc import MAX_MESSAGE_BYTES, admit, too_large
@@ -17,9 +17,9 @@ from coordd_agent.etcd.errors import INVALID, UNKNOWN, EtcdError, http_status
 from coordd_agent.etcd.members import CLUSTER_VERSION, VERSION
 from coordd_agent.etcd.method import Method
 from coordd_agent.etcd.protocol import fields_of
-from coordd_agent.http.connection.browsers import Browsers
-from coordd_agent.http.connection.incoming import Incoming
-from coordd_agent.http.connection.reply import Reply, plain
+from coordd_agent.httpserver.cross_origin import Browsers
+from coordd_agent.httpserver.reply import Reply, plain
+from coordd_agent.httpserver.request import Incoming
 
 MAX_BODY_BYTES = 2 * MAX_MESSAGE_BYTES
 """Largest body. It may be longer than a gRPC message, because base64 makes bytes a third longer."""

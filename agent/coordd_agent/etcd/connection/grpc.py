@@ -18,8 +18,8 @@ from coordd_agent.etcd.connection.web import Exchange
 from coordd_agent.etcd.connection.wire import Message, message_class
 from coordd_agent.etcd.errors import EXHAUSTED, INTERNAL, NO_LEADER, UNAVAILABLE, UNIMPLEMENTED, EtcdError, status_of
 from coordd_agent.etcd.method import Method
-from coordd_agent.http.connection.protocol import Answers
-from coordd_agent.http.connection.rates import other_host
+from coordd_agent.httpserver.protocol import Answers
+from coordd_agent.httpserver.rate_limit import other_host
 from coordd_agent.limits import record_refusal
 
 MAX_MESSAGE_BYTES = 2 * 1024 * 1024

@@ -41,8 +41,8 @@ from coordd_agent.etcd.connection.stream import (
     Stream,
     frame,
 )
-from coordd_agent.http.connection.reply import Reply
-from coordd_agent.http.connection.tls import common_name
+from coordd_agent.httpserver.reply import Reply
+from coordd_agent.httpserver.tls import common_name
 from coordd_agent.limits import record_refusal
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"

@@ -12,14 +12,14 @@ from coordd_agent.etcd import auth, grpc_health, history, kv, lease, lock, membe
 from coordd_agent.etcd.caller import Backend
 from coordd_agent.etcd.connection.gateway import JsonGateway
 from coordd_agent.etcd.connection.grpc import Calls
-from coordd_agent.etcd.connection.ports import FirstBytes
+from coordd_agent.etcd.connection.multiplexer import FirstBytes
 from coordd_agent.etcd.method import Method
 from coordd_agent.etcd.probes import Probes
-from coordd_agent.http.audit import Audit
-from coordd_agent.http.connection.browsers import Browsers
-from coordd_agent.http.connection.server import HttpServer, for_etcd
-from coordd_agent.http.connection.tls import Certificates
-from coordd_agent.requests.routing import Requests
+from coordd_agent.httpserver.audit import Audit
+from coordd_agent.httpserver.cross_origin import Browsers
+from coordd_agent.httpserver.server import HttpServer, for_etcd
+from coordd_agent.httpserver.tls import Certificates
+from coordd_agent.requests.dispatch import Requests
 from coordd_agent.settings import AgentSettings, HttpSettings
 
 METHODS: tuple[Method, ...] = (

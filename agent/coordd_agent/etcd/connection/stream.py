@@ -10,7 +10,7 @@ import time
 from collections.abc import Mapping
 from typing import Protocol
 
-from coordd.places import Held
+from coordd.quotas import Held
 
 STREAM_WINDOW = 65_535
 """Bytes that a client may send on a stream before it is allowed more."""

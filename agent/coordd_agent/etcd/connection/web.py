@@ -7,14 +7,14 @@ from contextlib import aclosing
 from typing import cast
 
 from coordd.errors import BusyError
-from coordd.places import Held, Places
+from coordd.quotas import Held, Places
 from coordd_agent.access.quotas import memory_caller
 from coordd_agent.etcd.connection.stream import WHOLE_S, Stream, head, header
-from coordd_agent.faults import answerable
-from coordd_agent.http.connection.incoming import Incoming
-from coordd_agent.http.connection.protocol import Answers
-from coordd_agent.http.connection.rates import other_host
-from coordd_agent.http.connection.reply import Reply, plain, settled
+from coordd_agent.httpserver.protocol import Answers
+from coordd_agent.httpserver.rate_limit import other_host
+from coordd_agent.httpserver.reply import Reply, plain, settled
+from coordd_agent.httpserver.request import Incoming
+from coordd_agent.internal_errors import answerable
 
 
 class Exchange:

@@ -25,10 +25,9 @@ from coordd.processes.file_access import exists
 from coordd_cli.call import Call, command
 from coordd_cli.exits import ExitCode
 from coordd_cli.files import give_to_service, write_new
-from coordd_cli.render import as_object
-from coordd_cli.words import completion
-from coordd_cli.words.nouns import noun
-from coordd_cli.words.token_options import (
+from coordd_cli.parsing import completion
+from coordd_cli.parsing.command_groups import noun
+from coordd_cli.parsing.token_options import (
     ExpiresAfter,
     NodeNames,
     PolicyNames,
@@ -40,7 +39,8 @@ from coordd_cli.words.token_options import (
     role_ids,
     write_token,
 )
-from coordd_cli.words.values import about_file, read_document
+from coordd_cli.parsing.values import about_file, read_document
+from coordd_cli.render import as_object
 
 app = noun("Say who may do what: tokens and policies.")
 token = noun("List, create, change and delete tokens.")
@@ -116,7 +116,7 @@ def why(
     verb: Annotated[Literal["read", "write"], typer.Argument(help="read or write.")],
 ) -> None:
     """Say whether a token may do something, and which rule of which policy decides. Exit code 4 if it may not."""
-    from coordd.access.reasons import explain, split_resource
+    from coordd.access.explain import explain, split_resource
 
     split_resource(resource)  # a fault in it is told before anybody is asked
     reason = explain(call.link.read(ExplainTokens(accessor), ExplainedTokens), accessor, resource, verb)
@@ -294,7 +294,7 @@ def write_policy(
     import uuid
 
     from coordd.access.consul_rules import rules_of, translate_rules
-    from coordd.access.reasons import losses
+    from coordd.access.explain import losses
 
     text = read_document(rules)
     try:

@@ -8,7 +8,7 @@ import typer
 
 from coordd_cli.call import Call, command
 from coordd_cli.files import give_to_service
-from coordd_cli.words.nouns import noun
+from coordd_cli.parsing.command_groups import noun
 
 app = noun("Make certificates for the HTTPS of agents.")
 ca = noun("Make an authority of your own.")

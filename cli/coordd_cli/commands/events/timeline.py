@@ -12,9 +12,9 @@ from coordd.errors import HistoryOffError
 from coordd.messages.durations import moment
 from coordd.messages.timeline import MOST_ROWS, Happening, ListTimeline, Timeline
 from coordd_cli.call import Call, UsageError, command
+from coordd_cli.parsing import completion
+from coordd_cli.parsing.values import duration
 from coordd_cli.render import as_object, shortened
-from coordd_cli.words import completion
-from coordd_cli.words.values import duration
 
 _COLUMNS = ["time", "kind", "name", "what", "node", "service", "text"]
 

@@ -15,12 +15,12 @@ import typer
 from coordd.errors import ConflictError, CoorddError, InvalidError, NotFoundError
 from coordd.messages.client import ServerInfo, Servers
 from coordd.messages.command import Done
-from coordd.messages.copies import Copies, CopyInfo, ListCopies
 from coordd.messages.groups import AddGroup, GroupInfo, Home, RemoveGroup
+from coordd.messages.mirror import Copies, CopyInfo, ListCopies
 from coordd.types import server_name
 from coordd_cli.call import Call, command
-from coordd_cli.words import completion
-from coordd_cli.words.nouns import noun
+from coordd_cli.parsing import completion
+from coordd_cli.parsing.command_groups import noun
 
 if TYPE_CHECKING:
     from coordd_cli.commands.groups.moves import Clusters

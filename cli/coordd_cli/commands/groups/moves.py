@@ -28,9 +28,9 @@ from coordd.errors import (
 )
 from coordd.messages.client import Info, ServerInfo, Servers, ServersRequest
 from coordd.messages.command import Command, Done
-from coordd.messages.copies import Copies, CopyInfo, FollowKeys, ListCopies, UnfollowKeys
 from coordd.messages.groups import AddGroup, GroupInfo, Groups, Home, ListGroups, MoveKeys
 from coordd.messages.keyspace import SetHistory
+from coordd.messages.mirror import Copies, CopyInfo, FollowKeys, ListCopies, UnfollowKeys
 from coordd.messages.query import Query
 from coordd.types import ServerId, server_name
 from coordd_cli.connect import ASK_EACH_SECONDS

@@ -12,10 +12,10 @@ from coordd.messages.local import Leave, ListLocalChecks, ReadLog, Reload
 from coordd.messages.query import Checks
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.commands.services.services import Note, set_maintenance
+from coordd_cli.parsing import completion
 from coordd_cli.render import escaped, visible
 from coordd_cli.signals import exit_on_sigterm
 from coordd_cli.watching.handler import print_patiently
-from coordd_cli.words import completion
 
 WAIT_SECONDS, ANSWER_SECONDS = 10, 10
 """How long the agent waits for a new log line, and how long after that its answer may take."""

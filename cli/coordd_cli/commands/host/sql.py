@@ -11,8 +11,8 @@ import typer
 from coordd.errors import NotFoundError
 from coordd.processes.file_access import exists
 from coordd_cli.call import Call, UsageError, command
+from coordd_cli.parsing.values import duration
 from coordd_cli.render import as_object, visible
-from coordd_cli.words.values import duration
 
 _FORMULAS = tuple(
     "=+-@\N{FULLWIDTH EQUALS SIGN}\N{FULLWIDTH PLUS SIGN}\N{FULLWIDTH HYPHEN-MINUS}\N{FULLWIDTH COMMERCIAL AT}"

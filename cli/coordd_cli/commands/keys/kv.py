@@ -14,10 +14,10 @@ from coordd.messages.command import Done, Fence, KvDelete, KvDeleteTree, KvPut
 from coordd.messages.query import Keys, KvGet, KvList, KvPair, KvPairs, ListLocks, Locks
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.documents import key_document
+from coordd_cli.parsing import completion
+from coordd_cli.parsing.command_groups import noun
+from coordd_cli.parsing.values import about_file, parse_fence, read_bytes, read_text
 from coordd_cli.render import escaped, shortened
-from coordd_cli.words import completion
-from coordd_cli.words.nouns import noun
-from coordd_cli.words.values import about_file, parse_fence, read_bytes, read_text
 
 app = noun("Read and write keys.")
 

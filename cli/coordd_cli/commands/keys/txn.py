@@ -12,8 +12,8 @@ from coordd.messages.command import Done, Fence, Step
 from coordd.messages.query import Transacted
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.documents import key_document
+from coordd_cli.parsing.values import parse_fence, read_text
 from coordd_cli.render import shortened
-from coordd_cli.words.values import parse_fence, read_text
 
 State: TypeAlias = tuple[bool | None, int | None]
 

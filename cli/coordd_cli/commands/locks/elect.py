@@ -13,9 +13,9 @@ from coordd.messages.query import ListLocks, Locks
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.commands.locks.lock import PASS_EXIT, TTL
 from coordd_cli.documents import Document, text_or_base64
+from coordd_cli.parsing import completion
+from coordd_cli.parsing.values import duration
 from coordd_cli.render import as_json, visible
-from coordd_cli.words import completion
-from coordd_cli.words.values import duration
 
 if TYPE_CHECKING:
     from coordd.client import Leader

@@ -19,9 +19,9 @@ from coordd.messages.lock import ForceLockRelease, GetLockGraph, LockGraph, Want
 from coordd.messages.query import ListLocks, ListSessions, Locks, Sessions
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.documents import described_session, lock_document, past_document, where_places_are
-from coordd_cli.words import completion
-from coordd_cli.words.nouns import Noun, without_verb
-from coordd_cli.words.values import duration
+from coordd_cli.parsing import completion
+from coordd_cli.parsing.command_groups import Noun, without_verb
+from coordd_cli.parsing.values import duration
 
 TTL: TypeAlias = Annotated[int, duration("How soon others are next if this host vanishes.", default="15s")]
 PASS_EXIT: TypeAlias = Annotated[

@@ -8,9 +8,9 @@ import typer
 from coordd.messages.command import DestroySession, Done
 from coordd.messages.query import ListSessions, Sessions
 from coordd_cli.call import Call, command
+from coordd_cli.parsing import completion
+from coordd_cli.parsing.command_groups import noun
 from coordd_cli.render import as_object
-from coordd_cli.words import completion
-from coordd_cli.words.nouns import noun
 
 app = noun("List and end sessions.")
 

@@ -8,14 +8,14 @@ import typer
 from coordd.errors import NotFoundError, RequestError
 from coordd.messages.client import Info, InfoRequest, ServerInfo, Servers, ServersRequest
 from coordd.messages.command import Deregister, Done
+from coordd.messages.diagnosis import troubles_of
 from coordd.messages.query import Catalog, Checks, ListChecks, ListNodes, NodeCatalog, NodeInfo, Nodes
-from coordd.messages.troubles import troubles_of
 from coordd.services.check_kinds import CONFLICT_CHECK, NODE_CHECK, REFUSED_CHECK, SCRIPTS_OFF
 from coordd.types import server_name
 from coordd_cli.call import Call, command
+from coordd_cli.parsing import completion
+from coordd_cli.parsing.command_groups import noun
 from coordd_cli.render import as_object
-from coordd_cli.words import completion
-from coordd_cli.words.nouns import noun
 
 _DATA_LOST = "data lost"
 _STATES = {"passing": "alive", "warning": "leaving", "critical": "failed"}
@@ -142,7 +142,7 @@ def _agents(call: Call) -> list[dict[str, str]]:
 
 def _same_addresses(alive: Iterable[NodeInfo]) -> Iterator[str]:
     """Yield a sentence for each address that several hosts tell. Others reach only one of them."""
-    from coordd.settings.own_address import is_reachable
+    from coordd.settings.host_address import is_reachable
 
     by_address: dict[str, list[str]] = {}
     for one in alive:

@@ -27,9 +27,9 @@ from coordd.messages.command import Done
 from coordd.messages.keyspace import GetHistory, HistoryInfo, SetHistory
 from coordd.types import ServerId, server_name
 from coordd_cli.call import Call, UsageError, command
+from coordd_cli.parsing import completion
+from coordd_cli.parsing.command_groups import noun
 from coordd_cli.render import as_object
-from coordd_cli.words import completion
-from coordd_cli.words.nouns import noun
 
 if TYPE_CHECKING:
     from coordd.recovery import FolderContent, Plan

@@ -13,8 +13,8 @@ from coordd.messages.local import TraceQuestion
 from coordd.messages.query import Health, HealthEntry, RegisteredService, ServiceHealth
 from coordd.settings.config import split_address
 from coordd_cli.call import Call, UsageError, command
+from coordd_cli.parsing import completion
 from coordd_cli.render import as_object
-from coordd_cli.words import completion
 
 _DEFAULT_ADDRESS = "127.0.0.1:8600"
 _DEFAULT_DOMAIN = "coord"
@@ -39,7 +39,7 @@ def resolve(
     dns_port: Annotated[int, typer.Option(min=0, max=65535, help="The agent's DNS port, if it is not found.")] = 0,
 ) -> None:
     """Ask the agent's DNS. Exit code 3 if there is no such name or no such record."""
-    from coordd.names import dns_query
+    from coordd.resolver import dns_query
 
     if record_type.upper() not in dns_query.record_types():
         raise UsageError(f"{record_type!r} is no type of DNS record; try A, AAAA, SRV, TXT, PTR or ANY")

@@ -32,10 +32,10 @@ from coordd.services.check_kinds import REFUSED_CHECK, SETTINGS
 from coordd.services.service import with_defaults
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.documents import check_document, instance_document
+from coordd_cli.parsing import completion
+from coordd_cli.parsing.command_groups import noun
+from coordd_cli.parsing.registration_options import described_service, registered_checks, with_registration_options
 from coordd_cli.render import shortened
-from coordd_cli.words import completion
-from coordd_cli.words.nouns import noun
-from coordd_cli.words.registration_options import described_service, registered_checks, with_registration_options
 
 _DEFINITIONS = (".json", ".hcl", ".toml")
 """Endings of definition files, which `consul services register` takes in place of a name."""

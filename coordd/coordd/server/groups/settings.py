@@ -1,4 +1,4 @@
-"""The settings of a group's server, which the server beside it writes (`groups.py`)."""
+"""The settings of a group's server, which the server beside it writes (`supervisor.py`)."""
 
 from coordd.server.settings import ServerSettings
 from coordd.settings.config import NAME, PUBLIC_KEY, SERVER_ADDRESS, setting, table

@@ -2,5 +2,5 @@
 
 `duties.py` ends silent sessions, clients and nodes, with the timers of `expiry.py`.
 `server_health.py` watches the other servers, and `autopilot.py` decides which of them to replace.
-`admission.py` decides about new ones.
+`auto_join.py` decides about new ones.
 """

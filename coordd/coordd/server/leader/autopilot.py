@@ -3,7 +3,7 @@ facts into advice.
 
 These rules are tried in order, and the first change is made:
 
-0. If the leader has admitted a server in the place of an earlier life (`admission.py`), and that
+0. If the leader has admitted a server in the place of an earlier life (`auto_join.py`), and that
    life is heard again before it was replaced, the new server is removed.
 1. A dead voter, or one with a full disk, changes places with a *standby*, which is a server that
    was added as such. So the number of voters stays the same. The old voter stands by once it comes
@@ -27,7 +27,7 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from coordd.messages.autopilot import Autopilot
-from coordd.messages.troubles import span
+from coordd.messages.diagnosis import span
 from coordd.raft.events import Change, PromoteServer, RemoveServers, ReplaceVoter
 from coordd.types import ServerId, server_name
 

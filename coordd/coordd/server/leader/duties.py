@@ -29,11 +29,11 @@ from coordd.messages.event import FireEvent
 from coordd.messages.levels import level_of
 from coordd.messages.validation import NAME_LENGTH
 from coordd.raft.output import Fact
+from coordd.server.consensus.node import Node
 from coordd.server.leader.expiry import BeatTimers, ClientTimers, CriticalServiceTimers, RestoreLeftovers, SessionTimers
-from coordd.server.leader.shares import EventShares, Shares
 from coordd.server.leader.state_time import Calendar, StateTime
+from coordd.server.leader.token_quotas import EventShares, Shares
 from coordd.server.members.feature_levels import Levels
-from coordd.server.node import Node
 from coordd.server.settings import ClientSettings, ServerSettings
 from coordd.state.topics import Topic
 from coordd.types import Index, Term, server_name

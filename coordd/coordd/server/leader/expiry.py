@@ -14,7 +14,7 @@ from collections.abc import Iterable, Set
 
 from coordd.messages.archive import ClearRestore
 from coordd.messages.command import Deregister, ExpireClients, ExpireSessions, NodeStatus, SetNodeStatus
-from coordd.state.backups.restoring import Leftovers
+from coordd.state.backups.restore import Leftovers
 from coordd.state.locks.sessions import SessionAlive
 from coordd.state.services.health import CriticalService
 from coordd.types import Index, Term

@@ -10,9 +10,9 @@ from coordd.errors import NoLeaderError
 from coordd.messages.client import AgentBeat
 from coordd.messages.coordinate import ORIGIN, moved
 from coordd.messages.peer import Beats
+from coordd.server.consensus.node import Node
+from coordd.server.deps import Ports
 from coordd.server.leader.duties import LeaderDuties
-from coordd.server.node import Node
-from coordd.server.ports import Ports
 from coordd.types import ServerId
 
 

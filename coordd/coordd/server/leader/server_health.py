@@ -12,10 +12,10 @@ from typing import NamedTuple
 from coordd.access.authorizer import ALLOW_ALL
 from coordd.messages.autopilot import Autopilot, AutopilotInfo, GetAutopilot
 from coordd.messages.client import ClusterHealth, ServerHealth
-from coordd.messages.troubles import troubles_of
+from coordd.messages.diagnosis import troubles_of
+from coordd.server.consensus.node import Node
 from coordd.server.leader.autopilot import LEAST_SILENCE, REPLACED_SECONDS, Advice, Server, advise
 from coordd.server.members.feature_levels import Levels
-from coordd.server.node import Node
 from coordd.types import Index, Member, ServerId, Term
 
 _DOWN_SECONDS = 3.0

@@ -1,6 +1,6 @@
 """Keep the files of log and state small, durable and undamaged.
 
 - `compaction.py` makes the state durable and cuts the log.
-- `snapshot_builder.py` and `snapshots.py` send the state to followers that need what was cut.
-- `scrubbing.py` and `state_maintenance.py` find damage. `refill.py` then gets another state.
+- `snapshots/builder.py` and `snapshots/transfer.py` send the state to followers that need what was cut.
+- `scrubbing.py` and `state_maintenance.py` find damage. `snapshots/resync.py` then gets another state.
 """

@@ -30,8 +30,8 @@ from functools import partial
 
 from coordd.errors import BusyError, DamagedError, DiskFullError
 from coordd.raft.snapshots import streamed_behind
-from coordd.server.node import Node
-from coordd.server.ports import Ports
+from coordd.server.consensus.node import Node
+from coordd.server.deps import Ports
 from coordd.state.file.checkpoint import checkpoint_file, log_bytes, owed_bytes, shrink_wal
 from coordd.storage import vacuum
 from coordd.types import Index

@@ -13,9 +13,9 @@ this server would go on to give wrong answers.
 """
 
 from coordd.errors import CoorddError
-from coordd.server.node import Node
-from coordd.server.ports import Ports
-from coordd.server.surroundings.slices import begin_slice
+from coordd.server.consensus.node import Node
+from coordd.server.deps import Ports
+from coordd.server.runtime.time_slices import begin_slice
 from coordd.state.file.scrub import Inspection, Scrub
 from coordd.storage.snapshot_store import SOURCE_WAL_LIMIT_BYTES, wal_bytes
 

@@ -10,10 +10,10 @@ from enum import StrEnum
 
 from coordd.messages.peer import StateDigest
 from coordd.raft.quorum import has_quorum
+from coordd.server.consensus.node import Node
+from coordd.server.deps import AppliedBatch, Ports
 from coordd.server.maintenance.compaction import Compaction
 from coordd.server.maintenance.scrubbing import Scrubbing
-from coordd.server.node import Node
-from coordd.server.ports import AppliedBatch, Ports
 from coordd.state.schema import SCHEMA_VERSION
 from coordd.types import Index, ServerId
 

@@ -16,10 +16,10 @@ from coordd.errors import BusyError, ConflictError
 from coordd.messages import levels
 from coordd.messages.command import Command, RaiseFeatureLevel
 from coordd.messages.peer import Hello
-from coordd.server.members.founding import has_other_data
-from coordd.server.members.key_rotation import keys_of
-from coordd.server.node import Node
-from coordd.settings.forms import ADDRESS
+from coordd.server.consensus.node import Node
+from coordd.server.members.bootstrap_advice import has_other_data
+from coordd.server.peers.key_rotation import keys_of
+from coordd.settings.formats import ADDRESS
 from coordd.types import Member, Term, server_name
 
 _TELLS_PLACE = 10

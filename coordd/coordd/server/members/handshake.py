@@ -15,12 +15,12 @@ import msgspec
 
 from coordd.messages import levels as features
 from coordd.messages.peer import Hello
-from coordd.names.resolver import means_all
 from coordd.raft.replica import Replica
+from coordd.resolver.hosts import means_all
+from coordd.server.consensus.node import Node
+from coordd.server.deps import Ports
 from coordd.server.members.feature_levels import Levels
 from coordd.server.members.server_discovery import ServerDiscovery, misses_leader
-from coordd.server.node import Node
-from coordd.server.ports import Ports
 from coordd.server.settings import ServerSettings
 from coordd.types import ServerId
 

@@ -11,9 +11,9 @@ does not know, and ends if the cluster's leader says that it is wrong (`server_d
 from collections.abc import Iterable, Sequence
 
 from coordd.errors import ConfigError, InUseError
-from coordd.processes.data_folder import UNNAMED_HOSTS, server_in
+from coordd.processes.data_dir import UNNAMED_HOSTS, server_in
 from coordd.processes.file_access import exists
-from coordd.server.members.key_rotation import keys_of
+from coordd.server.peers.key_rotation import keys_of
 from coordd.server.settings import ServerSettings
 from coordd.storage.examine import DATABASE
 from coordd.storage.files import prepare_folder, write_durably

@@ -22,10 +22,10 @@ from coordd.errors import ConfigError, CoorddError
 from coordd.messages.client import PROTOCOL_VERSION, Request, Servers, ServersRequest
 from coordd.messages.codec import decode_reply, encode_request
 from coordd.raft.replica import Replica
+from coordd.server.consensus.node import Node
+from coordd.server.deps import Ports
 from coordd.server.members.identity_check import require_key
-from coordd.server.members.roster import MOST_VOUCHED
-from coordd.server.node import Node
-from coordd.server.ports import Ports
+from coordd.server.peers.roster import MOST_VOUCHED
 from coordd.transport.clients import Connection, Context
 from coordd.transport.security import generate
 from coordd.types import Index, Member

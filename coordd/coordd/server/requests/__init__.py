@@ -2,5 +2,5 @@
 
 `api.py` receives every request and passes it on: writes to `writes.py` and `proposals.py`, reads to
 `reads.py`, subscriptions to `watches.py`, and requests of operators to `operator.py`.
-`client_side.py` puts these parts together for the daemon.
+`client_handler.py` puts these parts together for the daemon.
 """

@@ -13,6 +13,7 @@ from typing import Any, get_args
 
 import msgspec
 
+from coordd.backoff import time_to_work
 from coordd.errors import (
     BusyError,
     ConflictError,
@@ -36,21 +37,20 @@ from coordd.messages.prepared_query import PreparedQuery
 from coordd.messages.query import ListSessions, ServiceHealth, Sessions, TokenRules
 from coordd.messages.summary import MEMBER_CHANGES
 from coordd.messages.value_count import MOST_VALUES, has_too_many_values
-from coordd.pause import time_to_work
+from coordd.server.consensus.node import Node
+from coordd.server.deps import Ports
 from coordd.server.gateway import GatewayProcess
 from coordd.server.leader.duties import LeaderDuties
 from coordd.server.leader.heartbeats import BeatRelay, Position
-from coordd.server.node import Node
-from coordd.server.ports import Ports
 from coordd.server.requests.audit import open_log
+from coordd.server.requests.backup import Saving
 from coordd.server.requests.operator import Operator
 from coordd.server.requests.quotas import check_lengths, memory_of
 from coordd.server.requests.reads import DOUBT_SECONDS, Reads
-from coordd.server.requests.saving import Saving
-from coordd.server.requests.told_rights import ToldRights
-from coordd.server.requests.waiting import Waiter, error_body
 from coordd.server.requests.watches import Watches
 from coordd.server.requests.writes import Writes
+from coordd.server.rpc.delegated_acl import ToldRights
+from coordd.server.rpc.replies import Waiter, error_body
 from coordd.state.access.permissions import OF_REQUESTS, OPERATOR_READ, nothing
 
 _LONGEST_BUDGET_MS = 3_600_000

@@ -10,11 +10,11 @@ from coordd.errors import ConflictError, NotFoundError, TimedOutError
 from coordd.messages.archive import FollowLog, LogPiece
 from coordd.messages.client import Error, LogRecord, LogRequest, LogTail
 from coordd.messages.entry import COMMAND, decode_command
+from coordd.server.consensus.node import Node
+from coordd.server.deps import Ports
 from coordd.server.leader.duties import LeaderDuties
-from coordd.server.node import Node
-from coordd.server.ports import Ports
 from coordd.server.requests.log_text import log_record
-from coordd.server.requests.waiting import Waiter, error_body
+from coordd.server.rpc.replies import Waiter, error_body
 from coordd.storage.writer import LogRead, ReadLog
 from coordd.types import Index, LogSlice, ServerId
 

@@ -15,7 +15,7 @@ from coordd.messages.acl_query import (
     Roles,
 )
 from coordd.messages.query import ListPolicies, Policies
-from coordd.server.requests.foreign_texts import demand_lower_case
+from coordd.server.rpc.validation import demand_lower_case
 from coordd.state.access.acl import HASH_BYTES
 from coordd.state.machine import Machine
 

@@ -29,24 +29,25 @@ from coordd.errors import (
 from coordd.messages import client as wire
 from coordd.messages import levels as features
 from coordd.messages.archive import FollowLog
-from coordd.names.resolver import is_numeric
 from coordd.raft.events import AddServer, ChangeRequested, MoveServer, RemoveServers
 from coordd.raft.output import Accepted, Fact, Refusal
-from coordd.server.leader.admission import Admissions
+from coordd.resolver.hosts import is_numeric
+from coordd.server.consensus.node import Node
+from coordd.server.deps import Ports
+from coordd.server.leader.auto_join import Admissions
 from coordd.server.leader.server_health import HealthWatch
-from coordd.server.members import key_rotation, moves
+from coordd.server.members import address_change
+from coordd.server.members.bootstrap_advice import next_step
 from coordd.server.members.feature_levels import Levels
-from coordd.server.members.founding import next_step
-from coordd.server.members.roster import Contact
-from coordd.server.node import Node
-from coordd.server.ports import Ports
-from coordd.server.requests.foreign_texts import demand_address, demand_key, demand_newcomer
+from coordd.server.peers import key_rotation
+from coordd.server.peers.roster import Contact
 from coordd.server.requests.log_reader import LogReader
-from coordd.server.requests.overview import Overview
 from coordd.server.requests.proposals import refusal_error
-from coordd.server.requests.waiting import Waiter, error_body
-from coordd.settings.forms import split_address
-from coordd.settings.own_address import is_reachable
+from coordd.server.requests.status import Overview
+from coordd.server.rpc.replies import Waiter, error_body
+from coordd.server.rpc.validation import demand_address, demand_key, demand_newcomer
+from coordd.settings.formats import split_address
+from coordd.settings.host_address import is_reachable
 from coordd.types import Configuration, Member, ServerId, server_name
 
 _MOST_WAITING = 64
@@ -421,7 +422,7 @@ class Operator:
             return next(iter(known or told), "") or self._links.place_of(member, now)
 
         with_names = self._node.machine.feature_level >= features.NAMES
-        return moves.due(members, place_of, said_by, self._resolver, with_names=with_names)
+        return address_change.due(members, place_of, said_by, self._resolver, with_names=with_names)
 
     def _key_in_use(self, member: Member) -> str | None:
         own = member.id == self._node.raft.replica.me

@@ -23,8 +23,8 @@ from coordd.errors import BusyError, NotLeaderError, OutcomeUnknownError, Reques
 from coordd.messages.client import Error, ReplyBody, Written
 from coordd.messages.query import Transacted
 from coordd.raft.output import Accepted, ProposalAnswer, Refusal
-from coordd.server.ports import AppliedBatch
-from coordd.server.requests.waiting import Answers, Waiter, error_body
+from coordd.server.deps import AppliedBatch
+from coordd.server.rpc.replies import Answers, Waiter, error_body
 from coordd.state.commands import Result
 from coordd.state.keys import transactions
 from coordd.storage.latency import Latency

@@ -14,8 +14,8 @@ from coordd.errors import BusyError, InvalidError
 from coordd.messages import client as wire
 from coordd.messages.query import ReadTransaction
 from coordd.messages.value_count import FREE_BYTES, decoded_size
-from coordd.places import OF_CONNECTION, OF_STRANGERS, OF_TOKEN, Caller, Places
-from coordd.server.requests.waiting import Waiter
+from coordd.quotas import OF_CONNECTION, OF_STRANGERS, OF_TOKEN, Caller, Places
+from coordd.server.rpc.replies import Waiter
 from coordd.state.keys import transactions
 from coordd.state.limits import Limits
 

@@ -18,22 +18,22 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import NamedTuple
 
+from coordd.backoff import time_to_work
 from coordd.errors import BusyError, DeniedError, NoLeaderError, NotLeaderError, RequestError, TimedOutError
 from coordd.messages.client import Read, ReadResult, ReplyBody, Subscribe, View
 from coordd.messages.prepared_query import FindPreparedQuery
 from coordd.messages.query import Query, ResolveToken, ServiceHealth
-from coordd.pause import time_to_work
-from coordd.places import Caller
+from coordd.quotas import Caller
 from coordd.raft.output import ReadReady
-from coordd.server.node import Node
-from coordd.server.ports import Ports
-from coordd.server.requests.authority import Authority
+from coordd.server.consensus.node import Node
+from coordd.server.deps import Ports
+from coordd.server.requests.authorization import Authority
+from coordd.server.requests.filtered_index import RestrictedIndexes
 from coordd.server.requests.quotas import Quota, caller_of
-from coordd.server.requests.restricted import RestrictedIndexes
-from coordd.server.requests.told_rights import nothing_told
-from coordd.server.requests.waiting import Waiter, error_body
 from coordd.server.requests.watches import BlockedRead, Subscription, Watches
-from coordd.server.surroundings.slices import begin_slice, until
+from coordd.server.rpc.delegated_acl import nothing_told
+from coordd.server.rpc.replies import Waiter, error_body
+from coordd.server.runtime.time_slices import begin_slice, until
 from coordd.state.machine import QueryAnswer
 from coordd.state.queries import is_common, is_restricted
 from coordd.types import Index

@@ -21,9 +21,9 @@ from dataclasses import dataclass, field
 from coordd.messages.client import Read, Subscribe
 from coordd.messages.query import Query
 from coordd.messages.timeline import ListTimeline
-from coordd.places import Caller
+from coordd.quotas import Caller
 from coordd.server.requests.quotas import Quota, Standing, caller_of
-from coordd.server.requests.waiting import Waiter, Waits
+from coordd.server.rpc.replies import Waiter, Waits
 from coordd.state.topics import KV, KV_PREFIX, Topic
 from coordd.types import Index
 

@@ -36,27 +36,27 @@ from coordd.messages.command import (
     command_decoder,
     encode,
 )
-from coordd.messages.copies import FollowKeys
 from coordd.messages.datacenter import JoinDatacenter
 from coordd.messages.entry import UNREADABLE, CommandHeader, encode_command
 from coordd.messages.groups import AddGroup
 from coordd.messages.keyspace import KvChange
-from coordd.messages.later_fields import without_dispensable
 from coordd.messages.lock import AcquireLocks, ReleaseLocks
+from coordd.messages.mirror import FollowKeys
 from coordd.messages.prepared_query import PutPreparedQuery
 from coordd.messages.query import Transacted
+from coordd.messages.versioned_fields import without_dispensable
 from coordd.raft.output import Refusal
+from coordd.server.consensus.node import Node
+from coordd.server.deps import Ports
 from coordd.server.gateway import GatewayProcess
 from coordd.server.leader.duties import LeaderDuties
 from coordd.server.members.feature_levels import Levels
-from coordd.server.node import Node
-from coordd.server.ports import Ports
-from coordd.server.requests import foreign_texts
 from coordd.server.requests.logins import login_command
+from coordd.server.requests.mirror_check import ask_source
 from coordd.server.requests.proposals import Proposals, refusal_error
 from coordd.server.requests.reads import Reads
-from coordd.server.requests.sources import ask_source
-from coordd.server.requests.waiting import Waiter, error_body
+from coordd.server.rpc import validation
+from coordd.server.rpc.replies import Waiter, error_body
 from coordd.server.settings import MIB
 from coordd.state.access.permissions import OPERATOR_WRITE, SOME_WRITE
 from coordd.state.access.scopes import narrowed
@@ -136,7 +136,7 @@ class Writes:
         accessor, authorizer = self._authority.demand(token, command)
         self._levels.demand(command)
         for change in _changes(command):
-            foreign_texts.demand_readable(change)
+            validation.demand_readable(change)
         command = self._stamped(command, authorizer)
         # Encode the command again. The client's bytes may contain unused fields that older servers
         # can't read. The result may be longer: a client can encode a number in one byte for which
@@ -288,7 +288,7 @@ class Writes:
         if not self._node.ready:
             raise NotLeaderError("this server does not lead")
         self._levels.demand(command)
-        foreign_texts.demand_readable(command)  # it may say what another cluster has answered
+        validation.demand_readable(command)  # it may say what another cluster has answered
         self._demand_space(command)
         self._proposals.add(_unnumbered(self._duties.state_time(now, self._wall()), encode(command)), waiter)
 

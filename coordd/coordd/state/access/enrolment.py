@@ -14,7 +14,7 @@ from coordd.state.access.authorizers import grants_of
 from coordd.state.access.schema import TokenDetailsRow
 from coordd.state.limits import Refused, check_name
 from coordd.state.rows import Rows
-from coordd.state.services import later
+from coordd.state.services import extension_fields
 from coordd.state.services.health import node_is_dead
 from coordd.state.topics import fold
 
@@ -76,7 +76,7 @@ def _is_proved(rows: Rows, command: AclEnrol) -> bool:
     owner = rows.node_runs.get(node)
     if owner is not None and owner.run in command.proofs:
         return True
-    marks = str(later.values_of(rows, node, "node", "").get(FIELD, "")).split()
+    marks = str(extension_fields.values_of(rows, node, "node", "").get(FIELD, "")).split()
     if not any(mark_of(one) in marks for one in command.proofs):
         return False
     if not node_is_dead(rows, node):

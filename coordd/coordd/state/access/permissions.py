@@ -18,7 +18,7 @@ from coordd.messages.command import Command
 from coordd.messages.datacenter import DatacentersRequest, Elsewhere
 from coordd.messages.summary import MEMBER_CHANGES
 from coordd.messages.timeline import ListTimeline
-from coordd.state.keys import operations
+from coordd.state.keys import etcd_operations
 from coordd.state.locks import holders as lock_holders
 from coordd.state.locks.claims import LOCK_KEY
 from coordd.state.rows import Rows
@@ -156,7 +156,7 @@ def key_operation(rows: Rows, item: keyspace.KvChange | keyspace.KvRead) -> Perm
 def key_change(rows: Rows, item: keyspace.KvChange) -> Permissions:
     """Return what the operation needs. An operation that changes nothing needs some write access,
     because it takes room in the log."""
-    only_reads = operations.only_reads(item.operation)
+    only_reads = etcd_operations.only_reads(item.operation)
     return (*key_operation(rows, item), *(SOME_WRITE(rows, item) if only_reads else ()))
 
 

@@ -22,7 +22,7 @@ from coordd.messages.entry import UNREADABLE
 from coordd.messages.keyspace import SetHistory
 from coordd.messages.prepared_query import PreparedQuery
 from coordd.messages.timeline import MOST_ROWS, Before, BringPast
-from coordd.state.backups import portions
+from coordd.state.backups import export
 from coordd.state.events.wall_clock import WallClock
 from coordd.state.keys.schema import KeyHistoryRow
 from coordd.state.schema import ARCHIVED, TABLES, ClockRow, TimelineRow
@@ -77,7 +77,7 @@ def demand_readable(portion: Portion) -> None:
             continue
         kind, facts = TABLES[table]
         for row in rows:
-            if reason := portions.misfit(table, _columns(kind), row) or _fault(table, row):
+            if reason := export.misfit(table, _columns(kind), row) or _fault(table, row):
                 raise InvalidError(f"table {table}, row {ascii(row[: facts.key])[:_SHOWN]}: {reason}")
 
 

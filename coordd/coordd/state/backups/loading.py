@@ -7,7 +7,7 @@ from typing import Any
 
 from coordd.errors import InvalidError
 from coordd.messages.entry import UNREADABLE
-from coordd.state.backups import portions as archived
+from coordd.state.backups import export as archived
 from coordd.state.file.connections import FAILURES, connect, storage_error
 from coordd.state.limits import Limits
 from coordd.state.machine import PAGE_CACHE_MIB, Machine

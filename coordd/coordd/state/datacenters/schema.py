@@ -1,4 +1,4 @@
-"""The rows of copied prefixes. `schema.py` declares the tables, and `copying.py` explains them."""
+"""The rows of copied prefixes. `schema.py` declares the tables, and `mirror_rules.py` explains them."""
 
 from typing import NamedTuple
 

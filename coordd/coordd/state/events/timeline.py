@@ -4,7 +4,7 @@ A row is added while a command is applied, and the oldest rows go beyond `Limits
 can't tell as much: it says what was asked for, not what has changed, and is soon cut.
 
 What would push out all else in a busy cluster comes from other tables: changes of keys from their
-history (`history.py`), if the cluster keeps one, and who held a lock from `lock_grants`. Of locks
+history (`mvcc.py`), if the cluster keeps one, and who held a lock from `lock_grants`. Of locks
 the timeline has only those that were lost, because a session ended or an operator took them.
 
 A row is shown to tokens that may read its subject. Everybody may know who leads, and the list of
@@ -28,7 +28,7 @@ from coordd.messages.keyspace import prefix_end
 from coordd.messages.timeline import MOST_ROWS, BringPast, Happening, ListTimeline, NoteLeader, Timeline
 from coordd.state.events import wall_clock
 from coordd.state.file.tables import SqlValue
-from coordd.state.keys import history
+from coordd.state.keys import mvcc
 from coordd.state.keys.ranges import keys_within
 from coordd.state.limits import MAX_TIME, Refused, check_name
 from coordd.state.locks.holders import user_of
@@ -100,7 +100,7 @@ def bring_past(rows: Rows, command: BringPast) -> Done:
         rows.timeline.put(TimelineRow(0, place, one.time, *texts))
     _drop_old(rows)
     if command.history is not None:
-        return history.configure(rows, command.history)
+        return mvcc.configure(rows, command.history)
     return Done(rows.index)
 
 
@@ -229,7 +229,7 @@ def described(user: str, session: str) -> str:
 
 
 def _keys(rows: Rows, query: ListTimeline, most: int) -> Timeline:
-    history.position(rows)
+    mvcc.position(rows)
     prefix = query.key or ""
     window, first, end = _window(rows, "key_events", "revision", query.after, _KEYS_SEARCHED)
     where, bounds, _ = keys_within(rows, prefix, prefix_end(prefix), column="+key")
@@ -242,7 +242,7 @@ def _keys(rows: Rows, query: ListTimeline, most: int) -> Timeline:
 
     def shown_as(key: str, deleted: int, created: int) -> tuple[str, str]:
         """Return what happened to a key, and where it lives if it moved."""
-        if deleted == history.MOVED:
+        if deleted == mvcc.MOVED:
             home = next((one.cluster for one in homes if key.startswith(one.prefix)), "")
             return "moved", f"to {home or 'another cluster'}"
         return "deleted" if deleted else "written" if created else "created", ""

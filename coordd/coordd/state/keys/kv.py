@@ -8,14 +8,14 @@ session and sets `lock_index` to 0, and a delete asks for no session.
 from coordd.messages.command import Done, Fence, KvDelete, KvDeleteTree, KvPut
 from coordd.messages.key_bytes import is_own_text
 from coordd.messages.keyspace import LEASE, prefix_end
-from coordd.state.datacenters.written_elsewhere import demand_own, demand_own_range, is_copy, keep_aside
+from coordd.state.datacenters.read_only import demand_own, demand_own_range, is_copy, keep_aside
 from coordd.state.events import timeline
-from coordd.state.keys import history
+from coordd.state.keys import mvcc
 from coordd.state.keys.schema import KvDelayRow, KvRow
 from coordd.state.limits import Refused
 from coordd.state.locks import claims as lock_claims
 from coordd.state.locks import holders as lock_holders
-from coordd.state.locks import waits as lock_waits
+from coordd.state.locks import wait_queue as lock_waits
 from coordd.state.locks.claims import LOCK_KEY
 from coordd.state.rows import Rows
 from coordd.state.schema import TopicRow
@@ -89,7 +89,7 @@ def write(rows: Rows, command: KvPut, old: KvRow | None, session: str, lock_inde
         _note_holder(rows, key, session or (old.session if old else ""))
     if old is None:
         if rows.key_history.count:
-            history.note(rows, key, None)
+            mvcc.note(rows, key, None)
         rows.topics.delete(KV, key)  # the tombstone, if any: the new life's index is higher
         rows.kv.put(KvRow(key, flags, index, index, lock_index, 1, session, value))
         rows.changes.add((KV, key))
@@ -99,7 +99,7 @@ def write(rows: Rows, command: KvPut, old: KvRow | None, session: str, lock_inde
     same = same and not always
     if not same:
         if rows.key_history.count:
-            history.note(rows, key, old)
+            mvcc.note(rows, key, old)
         rows.changes.add((KV, key))
     modified = old.modify_index if same else index
     rows.kv.put(KvRow(key, flags, old.create_index, modified, lock_index, version, session, value))
@@ -180,8 +180,8 @@ def remove(rows: Rows, key: str, *, moved: bool = False) -> None:
     if rows.key_history.count:  # without a history there are no claims
         row = rows.kv.need(key)
         session = row.session
-        why = history.MOVED if moved and rows.feature_level >= 9 else history.DELETED
-        history.note(rows, key, row, deleted=why)
+        why = mvcc.MOVED if moved and rows.feature_level >= 9 else mvcc.DELETED
+        mvcc.note(rows, key, row, deleted=why)
     lock_claims.note_change(rows, key, session)
     if rows.feature_level >= 7:
         _note_holder(rows, key, rows.kv.need(key).session)
@@ -237,7 +237,7 @@ def clear_session(rows: Rows, row: KvRow) -> None:
     if rows.feature_level >= 10 and is_copy(rows, row.key):
         keep_aside(rows, row)
     if rows.key_history.count:
-        history.note(rows, row.key, row)
+        mvcc.note(rows, row.key, row)
     rows.kv.put(row._replace(session="", modify_index=rows.index, version=row.version + 1))
     rows.changes.add((KV, row.key))
     lock_claims.note_change(rows, row.key, row.session)

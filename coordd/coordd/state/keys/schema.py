@@ -23,7 +23,7 @@ class KvDelayRow(NamedTuple):
 
 
 class KeyEventRow(NamedTuple):
-    """A change of a key, with the row that it replaced (`history.py`)."""
+    """A change of a key, with the row that it replaced (`mvcc.py`)."""
 
     revision: int
     place: int

@@ -8,8 +8,8 @@ shared, delayed or reserved, its key stays there without a session, and looks ol
 """
 
 from coordd.messages.keyspace import LEASE
-from coordd.state.datacenters.written_elsewhere import is_copy
-from coordd.state.keys import history, kv
+from coordd.state.datacenters.read_only import is_copy
+from coordd.state.keys import kv, mvcc
 from coordd.state.keys.schema import KvRow
 from coordd.state.locks import claims as lock_claims
 from coordd.state.locks.claims import LOCK_FLAGS, LOCK_KEY
@@ -50,7 +50,7 @@ def take(rows: Rows, name: str, session: str) -> None:
         return
     old = rows.kv.get(key)
     if rows.key_history.count:
-        history.note(rows, key, old)
+        mvcc.note(rows, key, old)
     claim = lock_claims.first(rows, name) if rows.feature_level >= 6 or not session else None
     created = claim.create_index - 1 if claim is not None else rows.index
     if old is None:

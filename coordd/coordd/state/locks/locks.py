@@ -27,11 +27,11 @@ from coordd.state.events import timeline
 from coordd.state.keys import kv
 from coordd.state.limits import Refused, check_name, check_text, later
 from coordd.state.locks import claims as lock_claims
-from coordd.state.locks import graph as lock_graph
+from coordd.state.locks import deadlock as lock_graph
 from coordd.state.locks import holders as lock_holders
 from coordd.state.locks import keys as lock_keys
-from coordd.state.locks import waits as lock_waits
-from coordd.state.locks.waits import wanted_by
+from coordd.state.locks import wait_queue as lock_waits
+from coordd.state.locks.wait_queue import wanted_by
 from coordd.state.rows import NEVER, Rows, to_json
 from coordd.state.schema import LockGrantRow, LockRequestRow, LockRow, WaiterRow
 from coordd.types import Index

@@ -21,7 +21,7 @@ from coordd.state.events.wall_clock import WallClock
 from coordd.state.file.indexes import LOCKED_KEY
 from coordd.state.keys.kv import is_locked
 from coordd.state.locks import holders as lock_holders
-from coordd.state.locks import waits as lock_waits
+from coordd.state.locks import wait_queue as lock_waits
 from coordd.state.rows import Rows
 from coordd.state.schema import LockGrantRow, LockRow, WaiterRow
 

@@ -36,7 +36,7 @@ from coordd.state.limits import Refused, check_name, check_text, refuse_for
 from coordd.state.locks import sessions
 from coordd.state.rows import Rows, columns, to_json
 from coordd.state.schema import CoordinateRow, NodeRow, ServiceDetailsRow, ServiceRow
-from coordd.state.services import health, later, ownership
+from coordd.state.services import extension_fields, health, ownership
 from coordd.state.topics import fold
 
 T = TypeVar("T", Register, Deregister)
@@ -53,12 +53,12 @@ def register(rows: Rows, command: Register) -> Done:
         _remove_node(rows, old)
     if owner is not None and owner != rows.node_runs.get(command.node):
         rows.node_runs.put(owner)
-    fields = later.by_thing(command.later_fields)
+    fields = extension_fields.by_thing(command.later_fields)
     changed = _put_node(rows, command, fields)
     details = {one.id: one for one in command.service_details}
     for service in command.services:
         beside = _put_details(rows, command.node, details.get(service.id, ServiceDetails(service.id)))
-        beside |= later.put(rows, command.node, "service", service.id, fields)
+        beside |= extension_fields.put(rows, command.node, "service", service.id, fields)
         changed |= _put_service(rows, command.node, service, beside)
     health.remove_checks(rows, command.node, dict.fromkeys(command.removed_checks))
     changed |= health.put_checks(rows, command.node, command.checks, command.check_details, fields)
@@ -93,8 +93,8 @@ def changes_node(rows: Rows, command: Register) -> bool:
     if command.skip_node_update:
         return False
     new = command.node_id, command.address, to_json(command.meta), to_json(command.tagged_addresses)
-    fields = later.by_thing(command.later_fields).get(("node", ""), {})
-    return new != (old.node_id, old.address, old.meta, old.tagged_addresses) or fields != later.values_of(
+    fields = extension_fields.by_thing(command.later_fields).get(("node", ""), {})
+    return new != (old.node_id, old.address, old.meta, old.tagged_addresses) or fields != extension_fields.values_of(
         rows, command.node, "node", ""
     )
 
@@ -178,7 +178,7 @@ def _check_identity(rows: Rows, command: Register) -> None:
         )
 
 
-def _put_node(rows: Rows, command: Register, fields: later.Values) -> bool:
+def _put_node(rows: Rows, command: Register, fields: extension_fields.Values) -> bool:
     """Create or replace the node's own record, and tell whether that is a change."""
     old = rows.nodes.get(command.node)
     if old is not None and command.skip_node_update:
@@ -192,7 +192,7 @@ def _put_node(rows: Rows, command: Register, fields: later.Values) -> bool:
         create_index=old.create_index if old is not None else rows.index,
         modify_index=rows.index,
     )
-    beside = later.put(rows, command.node, "node", "", fields)
+    beside = extension_fields.put(rows, command.node, "node", "", fields)
     if old is not None and old._replace(modify_index=rows.index) == row and not beside:
         return False
     rows.nodes.put(row)

@@ -18,7 +18,7 @@ from coordd.state.limits import Refused, check_text, refuse_for
 from coordd.state.locks import sessions
 from coordd.state.rows import Rows, columns
 from coordd.state.schema import CheckDetailsRow, CheckRow
-from coordd.state.services import check_rows, later
+from coordd.state.services import check_rows, extension_fields
 from coordd.state.services.check_rows import SERF_HEALTH as SERF_HEALTH
 from coordd.state.services.check_rows import touch_service as touch_service
 from coordd.state.topics import fold
@@ -53,7 +53,7 @@ def put_checks(
     node: str,
     checks: Iterable[CheckDefinition],
     details: Iterable[CheckDetails] = (),
-    fields: later.Values = later.NONE,
+    fields: extension_fields.Values = extension_fields.NONE,
 ) -> bool:
     """Create or replace checks of a node. Returns whether any changed. One call for all is cheaper."""
     definitions = {one.id: one.definition for one in details}
@@ -63,7 +63,7 @@ def put_checks(
         old = rows.checks.get(node, check.id)
         row = CheckRow._make((node, *columns(check), old.create_index if old is not None else rows.index, rows.index))
         beside = _put_definition(rows, node, check.id, definitions.get(check.id, ""))
-        beside |= later.put(rows, node, "check", check.id, fields)
+        beside |= extension_fields.put(rows, node, "check", check.id, fields)
         if old is not None and old._replace(modify_index=rows.index) == row and not beside:
             continue
         check_rows.store(rows, old, row)

@@ -1,0 +1,168 @@
+"""Decides who may see and change the services and checks of this host, over the local socket, HTTP
+and DNS. What belongs to a service needs permission for that service, everything else for the
+node."""
+
+from collections.abc import Callable, Collection, Iterable
+from typing import TypeAlias
+
+from coordd.access.authorizer import Authorizer
+from coordd.errors import BusyError, NotFoundError
+from coordd.messages.client import ReadResult, ReplyBody
+from coordd.messages.command import ServiceDefinition
+from coordd.messages.local import (
+    DeregisterService,
+    Leave,
+    LocalBody,
+    ReadLog,
+    RegisterService,
+    Reload,
+    SetMaintenance,
+    UpdateTtlCheck,
+)
+from coordd.messages.query import Catalog, CatalogEntry, CheckInfo, Checks, Registered
+from coordd.quotas import OF_TOKEN, RESERVED, OverShareError
+from coordd.services.server_instances import SERVERS
+from coordd_agent.services.registrar import Change
+from coordd_agent.services.registrations import MAX_CHECKS, MAX_SERVICES, Registrations, unknown_check, unknown_service
+
+Judge: TypeAlias = Callable[[Registrations], None]
+"""Raises an error if the caller may not change these registrations."""
+
+
+# --- changes ----------------------------------------------------------------------------------------------------------
+
+
+def judged(judge: Judge, change: Change) -> Change:
+    """Return the change with a permission check in front. The check sees the registrations that the
+    change will be applied to, because other changes may come first."""
+
+    def apply(known: Registrations) -> Registrations:
+        judge(known)
+        return change(known)
+
+    return apply
+
+
+def demand(authorizer: Authorizer, known: Registrations, node: str, body: LocalBody) -> None:
+    """Raises: DeniedError if the caller may not send this request; NotFoundError."""
+    match body:
+        case RegisterService(service=service, checks=checks):
+            demand_registration(authorizer, known, node, service, {one.id for one in checks})
+        case SetMaintenance(service_id=""):
+            demand_change(authorizer, known, node)
+        case DeregisterService(service_id=service_id) | SetMaintenance(service_id=service_id):
+            demand_change(authorizer, known, node, service_id, unknown_service(service_id))
+        case UpdateTtlCheck(check_id=check_id):
+            demand_check(authorizer, known, node, check_id, unknown_check(check_id))
+        case Reload() | Leave():
+            authorizer.demand("agent", node, "write")
+        case ReadLog():
+            authorizer.demand("agent", node, "read")
+
+
+def owner_of(service_id: str, known: Registrations, node: str) -> tuple[str, str]:
+    """Return the resource that a service and its checks belong to: for the id "" the node."""
+    service = known.services.get(service_id)
+    return ("service", service.definition.name) if service is not None else ("node", node)
+
+
+def demand_change(
+    authorizer: Authorizer, known: Registrations, node: str, service_id: str = "", absent: NotFoundError | None = None
+) -> None:
+    """Raises: DeniedError if the caller may not change what belongs to this service, or to the
+    node; `absent` if there is no such service, or the caller may not see it."""
+    owner = owner_of(service_id, known, node)
+    if absent is not None and (
+        (service_id and service_id not in known.services) or not authorizer.allows(*owner, "read")
+    ):
+        raise absent
+    authorizer.demand(*owner, "write")
+
+
+def demand_check(authorizer: Authorizer, known: Registrations, node: str, check_id: str, absent: NotFoundError) -> None:
+    """Do the same as `demand_change` for the owner of a check."""
+    if (check := known.checks.get(check_id)) is None:
+        raise absent
+    demand_change(authorizer, known, node, check.service_id, absent)
+
+
+def demand_registration(
+    authorizer: Authorizer, known: Registrations, node: str, service: ServiceDefinition, check_ids: Iterable[str]
+) -> None:
+    """Raises: DeniedError, BusyError."""
+    authorizer.demand("service", service.name, "write")
+    if (before := known.services.get(service.id or service.name)) is not None:
+        authorizer.demand("service", before.definition.name, "write", told=("service", service.id or service.name))
+    else:
+        _demand_room(authorizer, known, node, known.services, MAX_SERVICES, "services")
+    demand_check_ids(authorizer, known, node, check_ids)
+
+
+def demand_check_ids(authorizer: Authorizer, known: Registrations, node: str, check_ids: Iterable[str]) -> None:
+    """Raises: DeniedError or BusyError. A new check replaces the one that has its id."""
+    is_new = False
+    for check_id in check_ids:
+        if (check := known.checks.get(check_id)) is not None:
+            authorizer.demand(*owner_of(check.service_id, known, node), "write", told=("service", check_id))
+        else:
+            is_new = True
+    if is_new:
+        _demand_room(authorizer, known, node, [one.service_id for one in known.checks.values()], MAX_CHECKS, "checks")
+
+
+def _demand_room(
+    authorizer: Authorizer, known: Registrations, node: str, owners: Collection[str], most: int, what: str
+) -> None:
+    """Raises: BusyError if the remaining places on this host are for others. Everything that a
+    token may change counts as its own. `owners` has the service of each registered thing."""
+    if len(owners) < OF_TOKEN.part * most or authorizer.unrestricted:
+        return
+    if len(owners) >= most - most // RESERVED:
+        raise BusyError(f"too many {what} at this agent: the places that are left are for management")
+    if sum(authorizer.allows(*owner_of(one, known, node), "write") for one in owners) >= OF_TOKEN.part * most:
+        raise OverShareError(f"too many {what} {OF_TOKEN.whose} at this agent; deregister some")
+
+
+# --- lists ------------------------------------------------------------------------------------------------------------
+
+
+def visible(authorizer: Authorizer, reply: ReplyBody) -> ReplyBody:
+    """Return the reply without what the caller may not read."""
+    if authorizer.unrestricted or not isinstance(reply, ReadResult):
+        return reply
+    match reply.value:
+        case Catalog(entries=entries):
+            value: Catalog | Checks | Registered = Catalog(tuple(_of_entry(authorizer, one) for one in entries))
+        case Checks(checks=checks):
+            value = Checks(_of_checks(authorizer, checks))
+        case Registered(services=services):
+            value = Registered(tuple(one for one in services if may_see_service(authorizer, one.service.name)))
+        case _:
+            return reply
+    return ReadResult(reply.index, value, filtered=value != reply.value)
+
+
+def may_see_node(authorizer: Authorizer, name: str) -> bool:
+    return authorizer.allows("node", name, "read")
+
+
+def may_see_service(authorizer: Authorizer, name: str) -> bool:
+    return authorizer.allows("service", name, "read")
+
+
+def may_see_check(authorizer: Authorizer, one: CheckInfo) -> bool:
+    return authorizer.allows(*(("service", one.service_name) if one.service_name else ("node", one.node)), "read")
+
+
+def may_see_server(authorizer: Authorizer, name: str) -> bool:
+    """Return whether the caller may see a server as an instance of the service `consul`."""
+    return may_see_service(authorizer, SERVERS) and may_see_node(authorizer, name)
+
+
+def _of_entry(authorizer: Authorizer, entry: CatalogEntry) -> CatalogEntry:
+    services = tuple(one for one in entry.services if may_see_service(authorizer, one.service.name))
+    return CatalogEntry(entry.node, services, _of_checks(authorizer, entry.checks))
+
+
+def _of_checks(authorizer: Authorizer, checks: tuple[CheckInfo, ...]) -> tuple[CheckInfo, ...]:
+    return tuple(one for one in checks if may_see_check(authorizer, one))

@@ -1,0 +1,518 @@
+"""The task that keeps the catalog up to date with this agent's registrations.
+
+It runs one **round** after each change of the registry, and at least once a minute: it sends what
+`diff.py` finds to be different from a copy of the catalog's entry for this node. Once a minute the
+copy is read anew, because others can change the catalog too.
+
+**Fewer writes.** Changes in a short time are sent together. Outputs of checks differ at every run,
+so an output alone is written only after a pause (`output_interval_s`).
+
+**Refusals.** A refused command is divided until the refused part is found, which is left out and
+tried again later (`Refusals`). Other parts wait with it if they alone would make an instance look
+healthier than it is. A service that misleads others for some seconds is removed.
+
+**Two agents with one node name.** Each write carries the id of this run of the agent, and the
+servers accept writes from only one run (`coordd.state.services.ownership`). The agent that is
+refused changes nothing, and reports the conflict in the catalog, where people can see it.
+"""
+
+import asyncio
+import contextlib
+import dataclasses
+import logging
+import random
+import time
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+
+import msgspec
+
+from coordd.backoff import Pause
+from coordd.client import request_types
+from coordd.errors import ConflictError, CoorddError, DeniedError, InvalidError
+from coordd.messages.command import AgentRun, CheckDefinition, Deregister, Done, LockGrant, Register, ServiceDefinition
+from coordd.messages.query import Catalog, NodeCatalog
+from coordd.services.check_kinds import CONFLICT_CHECK
+from coordd.types import Index
+from coordd_agent.catalog.diff import (
+    CatalogCopy,
+    Item,
+    LocalNode,
+    Refusals,
+    SyncCommand,
+    apart,
+    batch_of,
+    catalog_copy,
+    claim,
+    conflict_report,
+    difference,
+    item_of,
+    misled_by,
+    take_over,
+)
+from coordd_agent.cluster.client import ClusterClient, understood
+from coordd_agent.services.registry import Registry, maintenance_check
+from coordd_agent.settings import SyncSettings
+
+log = logging.getLogger(__name__)
+
+FOLD_S = 0.02
+"""Changes within this time are sent together, unless somebody waits for them."""
+_RETRY_S, _MAX_RETRY_S = 0.5, 15.0
+_CALL_S = 10.0
+_UNCONNECTED_PATIENCE_S = 1.0
+_END_S = 2.0
+STALL_S = 0.5
+"""A round that takes longer counts as stalled: a server may hang, or the cluster has no leader."""
+_REFUSALS = (DeniedError, InvalidError)
+_REPLACED_S = 10.0
+"""How long a node may belong to another agent before anybody is told. When an agent is replaced,
+the former one counts as alive for some seconds."""
+_MOST_CLAIM_S = 10.0
+"""Longest pause between two attempts to claim a node from another agent, which may have died."""
+
+
+@dataclass(frozen=True)
+class Pushed:
+    index: Index
+    problem: str
+
+
+class Syncer:
+    def __init__(
+        self,
+        node: LocalNode,
+        registry: Registry,
+        cluster: ClusterClient,
+        settings: SyncSettings,
+        run: AgentRun,
+        on_held: Callable[[], None] = lambda: None,
+        describe: Callable[[], Awaitable[LocalNode]] | None = None,
+    ) -> None:
+        """`on_held` is called when the catalog has taken the node as this agent's. `describe`
+        returns the present description of this host, whose address may change."""
+        self.problem = "the agent has not reached a server yet"
+        """Why the catalog is not up to date, or "" if it is."""
+        self.was_held = False
+        """Whether the catalog has accepted the node as this agent's since the start."""
+        self.was_held_before = False
+        """The same of an earlier run, which counts while no server can be reached."""
+        self.denied = False
+        self.is_stalled = False
+        """Whether the last round has failed, or the present one is overdue."""
+        self.on_stall_change: Callable[[], None] = lambda: None
+        self.synced_at: float | None = None
+        self.node = node
+        self._describe = describe
+        self._run = run
+        self._is_held = False
+        """Whether the catalog has accepted a command of this run."""
+        self._on_held = on_held
+        self._conflict_seen = ""
+        self._conflict_since: float | None = None
+        self._told = self.problem
+        self._reported = ""
+        self._registry = registry
+        self._cluster = cluster
+        self._settings = settings
+        self._copy: CatalogCopy | None = None
+        self._doubted = False
+        self._compare_at = 0.0
+        self._refusals = Refusals()
+        self._tokens: dict[str, str] = {}
+        """The token that registered each service, by id, until the catalog has lost that service."""
+        self._sent: dict[str, ServiceDefinition] = {}
+        """The definitions of the services when the catalog was last up to date."""
+        self._output_sent: dict[str, float] = {}
+        self._round_checks: dict[str, CheckDefinition] = {}
+        """The checks that the catalog should have after this round."""
+        self._unconfirmed: set[str] = set()
+        """Ids in the `removed_checks` of this round's commands."""
+        self._index: Index = 0
+        self._changed = asyncio.Event()
+        self._awaited = asyncio.Event()
+        """Set when somebody waits for a change to be sent."""
+        self._wanted = 0
+        self._rounds = asyncio.Condition()
+        self._tried = -1
+        self._stopped = False
+
+    @property
+    def is_taken_in(self) -> bool:
+        return self.was_held or (self.was_held_before and not self._cluster.connected)
+
+    @property
+    def has_conflict(self) -> bool:
+        """Whether the node belongs to another agent."""
+        return self._conflict_since is not None
+
+    @property
+    def refused_services(self) -> set[str]:
+        """The ids of the services whose definition the catalog refuses."""
+        return {key for kind, key in self._refusals.errors if kind == "service"}
+
+    @property
+    def unsynced(self) -> int:
+        """How many commands are to be sent, without delayed outputs, or -1 if that is unknown."""
+        if self._copy is None:
+            return -1
+        return len(difference(self.node, self._registry, self._copy, frozenset(self._registry.checks)))
+
+    def refusal_of(self, service_id: str) -> str:
+        """Return why the catalog does not take the service or one of its checks, or ""."""
+        checks = self._registry.catalog_checks()
+        items: list[Item] = [self._node_item, ("service", service_id)]
+        items += [("check", key) for key, one in checks.items() if one.service_id == service_id]
+        return next((str(error) for item in items if (error := self._refusals.error_of(item)) is not None), "")
+
+    def refused_files(self) -> dict[str, str]:
+        """Return the files with a service or check that the catalog refuses, each with one reason."""
+        known, errors = self._registry.registered, self._refusals.errors
+        files: dict[Item, str] = {("service", key): one.file for key, one in known.services.items() if one.file}
+        files |= {("check", key): one.file for key, one in known.checks.items() if one.file}
+        # If the catalog can't even be read with the agent's token, no item has an error of its own.
+        of_all = errors.get(self._node_item) or (self.problem if self.denied and self.is_stalled else "")
+        reasons: dict[str, str] = {}
+        for (kind, key), file in files.items():
+            if error := errors.get((kind, key)) or of_all:
+                reasons.setdefault(file, f"the catalog refuses {kind} {key}: {error}")
+        return reasons
+
+    def changed(self) -> None:
+        """Start a round."""
+        self._wanted += 1
+        self._changed.set()
+
+    def look_again(self) -> None:
+        """Read the catalog anew and forget all refusals, for a new token, or if the catalog has lost the node."""
+        self._copy = None
+        self._doubted = True
+        self._refusals.clear()
+        self.changed()
+
+    def node_unknown(self) -> None:
+        """Register again, because a server does not know the node, or not as this agent's."""
+        self._is_held = False
+        self.look_again()
+
+    def node_lost(self) -> None:
+        """Claim the node again, because a server says that it belongs to another agent."""
+        if self._is_held:
+            log.warning("another agent has taken node %s; it is claimed again", self.node.name)
+            self._is_held = False
+            self._run = msgspec.structs.replace(self._run, insists=True)
+            self._copy = None
+            self.changed()
+
+    def stop(self) -> None:
+        """Stop writing to the catalog, because the node is about to be removed from it."""
+        self._stopped = True
+        self._changed.set()
+
+    async def end(self) -> None:
+        """Put this host into maintenance when the agent stops, because nobody checks its services
+        any more. The first round of the next run ends that. The node stays in the catalog, so that
+        its sessions and locks survive a restart of the agent."""
+        left, self._stopped = self._stopped, True
+        hidden = not self._registry.services or "" in self._registry.registered.maintenance
+        if left or hidden or not self._is_held or not self._cluster.connected:
+            return
+        check = maintenance_check("", "coordd-agent was stopped")
+        node = self.node
+        command = Register(node.name, node.address, node.node_id, checks=(check,), skip_node_update=True)
+        try:
+            async with asyncio.timeout(_END_S):
+                await self._write(command)
+        except (CoorddError, TimeoutError) as error:
+            reason = str(error) or "no answer in time"
+            log.warning("services of this host are found until its node counts as failed: %s", reason)
+
+    async def push(self, patience_s: float, service_id: str = "") -> Pushed:
+        """Wait until the present registrations were sent or refused, for up to `patience_s`, or one
+        second if no server is connected. With `service_id`, the refusal of other services is no
+        problem."""
+        wanted = self._wanted
+        self._awaited.set()
+        first = min(patience_s, _UNCONNECTED_PATIENCE_S)
+        tried = await self._is_tried(wanted, first)
+        if not tried and self._cluster.connected:
+            tried = await self._is_tried(wanted, patience_s - first)
+        if not tried:
+            return Pushed(0, self.problem or "no server answered in time; the agent goes on trying")
+        problem = self.refusal_of(service_id) if service_id and self._refusals.errors else self.problem
+        return Pushed(0 if problem else self._index, problem)
+
+    async def _is_tried(self, wanted: int, patience_s: float) -> bool:
+        """Wait for a round that includes this many changes. Returns False if time is up before."""
+        try:
+            async with asyncio.timeout(patience_s), self._rounds:
+                await self._rounds.wait_for(lambda: self._tried >= wanted)
+        except TimeoutError:
+            return False
+        return True
+
+    async def run(self) -> None:
+        backoff = Pause(_RETRY_S, _MAX_RETRY_S)
+        while not self._stopped:
+            wanted = self._wanted
+            self._changed.clear()
+            self._awaited.clear()
+            overdue = asyncio.get_running_loop().call_later(STALL_S, self._set_stalled, True)
+            try:
+                reached = await self._round()
+            finally:
+                overdue.cancel()
+            self._set_stalled(not reached)
+            async with self._rounds:
+                self._tried = wanted
+                self._rounds.notify_all()
+            if reached:
+                backoff.reset()
+                if await _wait(self._changed, min(self._compare_at, self._refusals.next_attempt) - time.monotonic()):
+                    await _wait(self._awaited, FOLD_S)
+            else:
+                self._copy = None
+                await _wait(self._changed, backoff.spread())
+
+    def _set_stalled(self, is_stalled: bool) -> None:
+        if is_stalled != self.is_stalled:
+            self.is_stalled = is_stalled
+            self.on_stall_change()
+
+    async def _round(self) -> bool:
+        """Compare once, and send the difference. Returns False if no server could be reached."""
+        now = time.monotonic()
+        try:
+            # This round uses one copy to its end. If `look_again` is called meanwhile, the next round reads a new one.
+            copy = self._copy
+            if copy is None or now >= self._compare_at:
+                self._doubted = False
+                copy = await self._read()
+                if not self.was_held:
+                    self._registry.take_last_results(copy.checks)
+                self._copy = None if self._doubted else copy
+                self._compare_at = now + self._settings.interval_s * random.uniform(0.9, 1.1)  # noqa: S311
+            if self._describe is not None:
+                self.node = await self._describe()
+            self._tokens = {key: one for key, one in self._tokens.items() if key in copy.services} | {
+                key: one.token for key, one in self._registry.services.items() if one.token
+            }
+            left_out = self._refusals.begin_round(self._definition_of, now)
+            if not self._is_held and self._node_item not in left_out:
+                await self._send(claim(self.node, copy.node), copy)
+            registered = {key: one.definition for key, one in self._registry.services.items()}
+            renewed = {key for key, one in registered.items() if self._sent.get(key, one) != one}
+            self._round_checks, self._unconfirmed = self._registry.catalog_checks(), set()
+            for command in difference(self.node, self._registry, copy, self._held(now), left_out, renewed):
+                if self._stopped:
+                    return True
+                await self._send(command, copy)
+            await self._confirm_removals(copy)
+            self._refusals.end_round()
+            refused = self._refusals.errors
+            if self._registry.report_refused(self._refused_services()):
+                self.changed()
+            self._sent = {
+                key: self._sent.get(key, one) if ("service", key) in refused else one for key, one in registered.items()
+            }
+        except ConflictError as error:
+            await self._refused_node(error)
+        except CoorddError as error:
+            self._note([error])
+            return False
+        self._note(list(self._refusals.errors.values()))
+        return True
+
+    async def _send(self, command: SyncCommand, copy: CatalogCopy) -> None:
+        """Send a command, or if it is refused, its parts, and remember those that are refused.
+        Raises: CoorddError if no server has accepted or refused it."""
+        if self._node_item in self._refusals.errors:
+            return
+        try:
+            done = await self._write(command)
+        except _REFUSALS as error:
+            if not (isinstance(error, DeniedError) and await self._write_for_owner(command, copy)):
+                await self._send_parts(command, copy, error)
+            return
+        if not self._is_held:
+            self._is_held = self.was_held = True
+            self._conflict_since = None
+            self._on_held()
+        self._written(command, copy, done.index)
+
+    async def _send_parts(self, command: SyncCommand, copy: CatalogCopy, error: CoorddError) -> None:
+        """Send the parts of a refused command, and remember the refusal of what can't be split."""
+        parts = apart(command, copy.checks)
+        for part in parts:
+            batch = batch_of(part)
+            if not batch.services and any(
+                one.service_id and one.service_id not in copy.services for one in batch.checks
+            ):
+                continue  # the service was withdrawn when an earlier part was refused
+            if part == command and apart(part, copy.checks) == parts:
+                item = item_of(command)
+                if isinstance(error, DeniedError) and self._refusals.lasts(item):
+                    await self._withdraw(misled_by(command, copy), copy)
+                self._refusals.add(item, self._definition_of(item), error, time.monotonic())
+            elif batch.overstates_health(copy.checks, self._round_checks):
+                await self._send_parts(part, copy, error)
+            else:
+                await self._send(part, copy)
+
+    async def _confirm_removals(self, copy: CatalogCopy) -> None:
+        """Remove checks one by one if the cluster has ignored `removed_checks`, as it does below
+        feature level 11. Until then an instance has too many checks, which is safe."""
+        removed = self._unconfirmed - copy.checks.keys()
+        if not removed or self._stopped:
+            return
+        shown = (await self._read()).checks
+        for key in sorted(removed & shown.keys()):
+            copy.checks[key] = shown[key]
+            await self._send(Deregister(self.node.name, check_id=key), copy)
+
+    def _written(self, command: SyncCommand, copy: CatalogCopy, index: Index) -> None:
+        self._index = index
+        take_over(copy, command)
+        self._unconfirmed.update(getattr(command, "removed_checks", ()))
+        now = time.monotonic()
+        self._output_sent |= {one.id: now for one in getattr(command, "checks", ())}
+
+    async def _write_for_owner(self, command: SyncCommand, copy: CatalogCopy) -> bool:
+        """Send the command again with the token that registered the service, as Consul does.
+        Returns False if that is denied too."""
+        tokens = {self._tokens.get(owner, "") for owner in _owners(command, copy)}
+        if len(tokens) != 1 or not (token := tokens.pop()):
+            return False
+        try:
+            done = await self._write(command, token)
+        except DeniedError:
+            return False
+        self._written(command, copy, done.index)
+        return True
+
+    async def _withdraw(self, service_id: str, copy: CatalogCopy) -> None:
+        """Remove a service that no token here may change, so that others are not sent to a dead one
+        for ever. The permission for the node is sufficient. Nobody here can register the service
+        again, so this happens only after some seconds."""
+        if not service_id:
+            return
+        command = Deregister(self.node.name, service_id=service_id)
+        with contextlib.suppress(*_REFUSALS):
+            done = await self._write(command)
+            self._written(command, copy, done.index)
+            log.warning(
+                "service %s is taken out of the catalog: it can't be found where the catalog says, and no token "
+                "here may change that; register it again with a valid token",
+                service_id,
+            )
+
+    async def _write(self, command: SyncCommand, token: str = "") -> Done | LockGrant:
+        """Write a command, without a number: it has the same effect once and twice. `token` is ""
+        for the agent's own. Raises: CoorddError."""
+
+        async def send(one: SyncCommand) -> Done | LockGrant:
+            if not token:
+                return await self._cluster.write(one, numbered=False, timeout=_CALL_S)
+            ask = request_types.write(one, numbered=False, timeout=_CALL_S)
+            return await self._cluster.ask(dataclasses.replace(ask, token=token))
+
+        run = self._run if isinstance(command, Register) else self._run.id
+        return await understood(send, msgspec.structs.replace(command, run=run))
+
+    async def _refused_node(self, error: ConflictError) -> None:
+        """Report in the catalog that the node belongs to another agent, and change nothing else."""
+        if self._is_held:
+            self.node_lost()
+            return
+        self._conflict_since = self._conflict_since or time.monotonic()
+        self._refusals.add(self._node_item, None, error, time.monotonic(), _MOST_CLAIM_S)
+        if self._may_be_replaced:
+            self._copy = None
+            return
+        report = conflict_report(self.node, error.text)
+        if (
+            self._copy is not None
+            and self._copy.node is not None
+            and self._reported != (text := report.checks[0].notes)
+        ):
+            with contextlib.suppress(CoorddError):
+                await self._cluster.write(report, numbered=False, timeout=_CALL_S)
+                self._reported = text
+        self._copy = None
+
+    @property
+    def _may_be_replaced(self) -> bool:
+        """Return whether the other agent of this node may just have ended."""
+        return self._conflict_since is not None and time.monotonic() - self._conflict_since < _REPLACED_S
+
+    def _keep_report(self, copy: CatalogCopy) -> None:
+        """Log another agent's claim to this node. A new report is taken out of the copy, so that it
+        stays in the catalog. One that was seen before is out of date, and is removed."""
+        report = copy.checks.get(CONFLICT_CHECK)
+        if report is None or report.notes == self._conflict_seen:
+            return
+        if not self._conflict_seen:
+            log.error("two agents claim this node: %s", report.output)
+        self._conflict_seen = report.notes
+        del copy.checks[CONFLICT_CHECK]
+
+    @property
+    def _node_item(self) -> Item:
+        return ("node", self.node.name)
+
+    def _definition_of(self, item: Item) -> object:
+        kind, key = item
+        known = self._registry.registered
+        if kind == "service":
+            return known.services.get(key), known.checks_of(key)
+        state = self._registry.checks.get(key)
+        return (known.checks.get(key), state and state.status) if kind == "check" else None
+
+    def _refused_services(self) -> int:
+        """Return how many services the catalog does not have as they are, for want of a permission."""
+        denied = {item for item, error in self._refusals.errors.items() if isinstance(error, DeniedError)}
+        checks = self._registry.catalog_checks()
+        of_checks = {checks[key].service_id for kind, key in denied if kind == "check" and key in checks}
+        return len(({key for kind, key in denied if kind == "service"} | of_checks) - {""})
+
+    async def _read(self) -> CatalogCopy:
+        value = (await self._cluster.read(NodeCatalog(self.node.name))).value
+        copy = catalog_copy(next(iter(value.entries), None) if isinstance(value, Catalog) else None)
+        self._keep_report(copy)
+        return copy
+
+    def _held(self, now: float) -> frozenset[str]:
+        self._output_sent = {key: at for key, at in self._output_sent.items() if key in self._registry.checks}
+        pause = self._settings.output_interval_s
+        return frozenset(key for key, at in self._output_sent.items() if now - at < pause)
+
+    def _note(self, errors: list[CoorddError]) -> None:
+        problem = "; ".join(sorted({str(error) for error in errors}))
+        self.denied = any(isinstance(error, DeniedError) for error in errors)
+        if problem and problem != self._told and not self._may_be_replaced:
+            log.warning("catalog not up to date: %s", problem)
+            self._told = problem
+        elif self._told and not problem:
+            log.info("catalog up to date")
+            self._told = ""
+        self.problem = problem
+        if not problem:
+            self.synced_at = time.monotonic()
+
+
+async def _wait(event: asyncio.Event, seconds: float) -> bool:
+    """Wait for the event. Returns False if the time is over before."""
+    try:
+        async with asyncio.timeout(max(0.0, seconds)):
+            await event.wait()
+    except TimeoutError:
+        return False
+    return True
+
+
+def _owners(command: SyncCommand, copy: CatalogCopy) -> set[str]:
+    """Return the ids of the services that a command changes. "" stands for the node."""
+    if isinstance(command, Deregister) and command.service_id:
+        return {command.service_id}
+    updates_node = isinstance(command, Register) and not command.skip_node_update
+    return batch_of(command).owners(copy.checks) | ({""} if updates_node else set())

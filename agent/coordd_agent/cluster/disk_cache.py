@@ -1,0 +1,187 @@
+"""Keeps on disk what the agent last knew of the cluster, for a restart while no server can be
+reached, as after a power cut.
+
+The file has the views that DNS has answered from, whether access control is on, what the agent's
+own tokens may do, whether the cluster has taken the agent in, and the id of the cluster: a server of
+another one must not lead the agent away.
+It has no secrets: only hashes of tokens, and no outputs of checks. Only the agent's user can read it.
+
+Views are used only if DNS still has the token that they were made for.
+"""
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
+from typing import Protocol
+
+import msgspec
+
+from coordd.access.sealing import hash_of
+from coordd.errors import StorageError
+from coordd.messages.query import (
+    Catalog,
+    CatalogEntry,
+    CheckInfo,
+    Health,
+    HealthEntry,
+    ListNodes,
+    ListServices,
+    NodeCatalog,
+    Nodes,
+    QueryResult,
+    ServiceHealth,
+    ServiceNames,
+    TokenRules,
+)
+from coordd_agent.access.authorizers import Authorizers
+from coordd_agent.cluster.cache import Cache
+from coordd_agent.cluster.remote import AnyQuery
+from coordd_agent.services.store import read_small, write_durably
+
+log = logging.getLogger(__name__)
+
+FILE = "last-known.json"
+MOST_BYTES = 4 * 1024 * 1024
+PAUSE_S = 120.0
+"""Pause between two writes. Views change often, and those of an earlier moment do as well."""
+
+
+class _View(msgspec.Struct, frozen=True):
+    query: ServiceHealth | NodeCatalog | ListServices | ListNodes
+    value: Health | Catalog | ServiceNames | Nodes
+
+
+class _File(msgspec.Struct, frozen=True):
+    at: float
+    """Wall-clock time at which a server last answered."""
+    enabled: bool | None
+    token: str
+    """Hash of the token that the views were made for."""
+    rules: dict[str, TokenRules] = {}
+    """What the agent's own tokens may do, by their hashes."""
+    cluster: str = ""
+    held: bool = False
+    """Whether the catalog has accepted the node as this agent's."""
+    views: list[_View] = []
+
+
+class Member(Protocol):
+    """A client that knows to which cluster it belongs."""
+
+    cluster_id: str
+
+
+class Claimant(Protocol):
+    """Claims the agent's node: the syncer."""
+
+    was_held: bool
+    was_held_before: bool
+
+
+class LastKnown:
+    def __init__(
+        self,
+        folder: Path,
+        cache: Cache,
+        authorizers: Authorizers,
+        tokens: Callable[[], tuple[str, set[str]]],
+        client: Member,
+        claimant: Claimant,
+    ) -> None:
+        """`tokens` returns the token of DNS, and all of the agent's own tokens."""
+        self._path = folder / FILE
+        self._cache = cache
+        self._authorizers = authorizers
+        self._tokens = tokens
+        self._client = client
+        self._claimant = claimant
+        self._changed = asyncio.Event()
+
+    def changed(self) -> None:
+        self._changed.set()
+
+    def restore(self) -> None:
+        """Load the file. If it can't be read, the agent goes on without it."""
+        try:
+            content = read_small(self._path)
+            found = msgspec.json.decode(content, type=_File) if content else None
+        except (StorageError, msgspec.MsgspecError, UnicodeDecodeError) as error:
+            log.warning("what was last known of the cluster is not used: %s", error)
+            return
+        if found is None:
+            return
+        self._client.cluster_id = found.cluster
+        self._claimant.was_held_before = found.held
+        of_dns, own = self._tokens()
+        self._authorizers.restore(found.enabled, {one: found.rules.get(_name(one)) for one in own})
+        if found.enabled is False or found.token == _name(of_dns):
+            age = max(0.0, time.time() - found.at)
+            self._cache.restore({one.query: one.value for one in found.views}, age)
+
+    async def run(self) -> None:
+        """Write the file after changes, until cancelled, and then once more."""
+        try:
+            while True:
+                await self._changed.wait()
+                self._changed.clear()
+                await asyncio.to_thread(self._save, *self._now())
+                await asyncio.sleep(PAUSE_S)
+        finally:
+            if self._changed.is_set():
+                self._save(*self._now())  # not in a thread: nobody would wait for its end any more
+
+    def _now(self) -> tuple[_File, list[tuple[AnyQuery, QueryResult]]]:
+        of_dns, own = self._tokens()
+        rules = {
+            _name(token): msgspec.structs.replace(known, salt="", policies=())
+            for token in own
+            if (known := self._authorizers.rules_of(token)) is not None
+        }
+        at = time.time() - self._cache.silence_s
+        held = self._claimant.was_held or self._claimant.was_held_before
+        head = _File(at, self._authorizers.enabled, _name(of_dns), rules, self._client.cluster_id, held)
+        return head, self._cache.recent()
+
+    def _save(self, head: _File, views: list[tuple[AnyQuery, QueryResult]]) -> None:
+        encoded = msgspec.json.encode(head).removesuffix(b"]}")
+        try:
+            write_durably(self._path, encoded + b",".join(_limited(views)) + b"]}")
+        except StorageError as error:
+            log.warning("not saved: %s", error)
+
+
+def _limited(views: Iterable[tuple[AnyQuery, QueryResult]]) -> Iterator[bytes]:
+    """Encode the views one by one, so that the event loop can run in between, up to the limit."""
+    size = 0
+    for query, value in views:
+        if not isinstance(query, ServiceHealth | NodeCatalog | ListServices | ListNodes):
+            continue
+        if isinstance(query, ServiceHealth) and query.prepared:  # it may have the rights of another token
+            continue
+        if not isinstance(value, Health | Catalog | ServiceNames | Nodes):
+            continue
+        one = msgspec.json.encode(_View(query, _for_dns(value)))
+        size += len(one)
+        if size > MOST_BYTES:
+            return
+        yield one
+
+
+def _for_dns(value: Health | Catalog | ServiceNames | Nodes) -> Health | Catalog | ServiceNames | Nodes:
+    """Leave out what DNS does not need, such as outputs of checks."""
+    if isinstance(value, Catalog):
+        return Catalog(tuple(CatalogEntry(one.node, (), ()) for one in value.entries))
+    if isinstance(value, Health):
+        return Health(tuple(HealthEntry(one.node, one.service, tuple(map(_bare, one.checks))) for one in value.entries))
+    return value
+
+
+def _bare(one: CheckInfo) -> CheckInfo:
+    check = msgspec.structs.replace(one.check, output="", notes="")
+    return msgspec.structs.replace(one, check=check, definition="")
+
+
+def _name(token: str) -> str:
+    return hash_of(token).hex()

@@ -1,0 +1,149 @@
+"""Shares reads of the cluster between callers that ask the same with the same token at the same
+time.
+
+A read that is sent after a request has arrived is a correct answer to that request, whatever its
+consistency: it shows everything that was acknowledged before. So while a read is under way, all
+further callers wait for the same next one. If 100 programs ask for the same service at once, the
+servers get only a few reads.
+"""
+
+import asyncio
+import time
+from collections import Counter, deque
+from functools import partial
+from typing import NamedTuple
+
+from coordd.client import request_types
+from coordd.client.pages import Pages
+from coordd.errors import ConflictError, CoorddError, InvalidError
+from coordd.messages.client import Consistency, Read, ReadResult, ReplyBody
+from coordd.messages.query import Query
+from coordd_agent.cluster.client import ClusterClient
+from coordd_agent.future import Later
+from coordd_agent.internal_errors import answerable
+
+PATIENCE_S = 0.001
+"""How long a read waits for the one before it to end, before it is sent too. On a busy machine most
+of that time is spent waiting for a processor."""
+LONGER_S = 0.02
+"""The same once two reads are under way. One that takes longer may be waiting for a leader, and the
+next does not wait for it."""
+MAX_WOKEN = 256
+"""How many reads are sent at once for callers that a change has woken, which can be thousands.
+Servers answer the requests of a connection in order, so all others would have to wait behind them."""
+
+_LEAST_S = 0.001
+
+
+class _Key(NamedTuple):
+    query: Query
+    token: str
+    consistency: Consistency
+    max_stale_ms: int
+
+
+class _SharedRead:
+    """A read, from its first caller until it is answered."""
+
+    __slots__ = ("answer", "begun", "budget_s", "key", "pages", "woken")
+
+    def __init__(self, key: _Key, budget_s: float, woken: bool) -> None:
+        self.key, self.budget_s, self.woken = key, budget_s, woken
+        self.begun = time.monotonic()
+        self.answer: Later[ReadResult | CoorddError] = Later()
+        self.pages = Pages(key.query) if getattr(key.query, "after", None) is None else None
+        """None if the caller asks for the pages one by one."""
+
+
+class SharedReads:
+    def __init__(self, cluster: ClusterClient) -> None:
+        self._cluster = cluster
+        self._next: dict[_Key, _SharedRead] = {}
+        """Reads that are not sent yet."""
+        self._sent: dict[_Key, _SharedRead] = {}
+        """The last read of each kind that was sent and is not answered yet."""
+        self._under_way: Counter[_Key] = Counter()
+        self._all = 0
+        """How many reads of all kinds are sent and not answered yet."""
+        self._woken = 0
+        self._turns: deque[_SharedRead] = deque()
+        """Reads of woken callers that wait until another one has ended."""
+
+    def __len__(self) -> int:
+        return len(self._next) + self._all
+
+    def join(self, body: Read, token: str, budget_s: float, *, woken: bool = False) -> Later[ReadResult | CoorddError]:
+        """Return the next read of this kind. `woken` says that the caller has waited for a change."""
+        key = _Key(body.query, token, body.consistency, body.max_stale_ms)
+        read = self._next.get(key)
+        if read is None:
+            read = self._next[key] = _SharedRead(key, budget_s, woken)
+            if woken and self._woken >= MAX_WOKEN:
+                self._turns.append(read)
+            else:
+                self._woken += woken
+                self._send_soon(read)
+        return read.answer
+
+    def _send_soon(self, read: _SharedRead) -> None:
+        """Send a read when the one before it has ended, or has taken long."""
+        loop = asyncio.get_running_loop()
+        if (before := self._sent.get(read.key)) is None:
+            loop.call_soon(self._send, read)
+        else:
+            loop.call_later(PATIENCE_S if self._under_way[read.key] < 2 else LONGER_S, self._send, read)
+            before.answer.then(lambda _: self._send(read))
+
+    def _send(self, read: _SharedRead) -> None:
+        if self._next.get(read.key) is not read:
+            return  # it was sent already
+        del self._next[read.key]
+        self._sent[read.key] = read
+        self._under_way[read.key] += 1
+        self._all += 1
+        self._ask(read)
+
+    def _ask(self, read: _SharedRead) -> None:
+        """Ask for the result, or for its next page."""
+        query = read.key.query if read.pages is None else read.pages.query
+        body = Read(query, read.key.consistency, read.key.max_stale_ms)
+        try:
+            self._cluster.post(body, partial(self._answered, read), token=read.key.token, timeout=read.budget_s)
+        except Exception as error:
+            self._end(read, answerable(error))
+
+    def _answered(self, read: _SharedRead, reply: ReplyBody | CoorddError) -> None:
+        pages = read.pages
+        found: ReadResult | CoorddError
+        try:
+            if pages is not None and isinstance(reply, ConflictError | InvalidError):
+                pages.refused(reply)
+            elif isinstance(reply, CoorddError):
+                raise reply
+            else:
+                found = request_types.expect(reply, ReadResult)
+                if pages is not None:
+                    pages.add(found)
+            if pages is not None:
+                if not pages.complete:
+                    self._ask(read)
+                    return
+                found = pages.result
+        except Exception as error:
+            found = answerable(error)
+        self._end(read, found)
+
+    def _end(self, read: _SharedRead, found: ReadResult | CoorddError) -> None:
+        self._all -= 1
+        self._under_way[read.key] -= 1
+        if not self._under_way[read.key]:
+            del self._under_way[read.key]
+        if self._sent.get(read.key) is read:
+            del self._sent[read.key]
+        if read.woken and self._turns:
+            following = self._turns.popleft()
+            following.budget_s = max(_LEAST_S, following.budget_s - (time.monotonic() - following.begun))
+            self._send_soon(following)
+        else:
+            self._woken -= read.woken
+        read.answer.come(found)

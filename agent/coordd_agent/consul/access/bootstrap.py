@@ -1,0 +1,150 @@
+"""/v1/acl: creates the first management token, and answers what a token may do."""
+
+import time
+import uuid
+from typing import cast
+
+import msgspec
+
+from coordd.access.authorizer import Access as Verb
+from coordd.access.authorizer import Authorizer
+from coordd.access.builtin import ANONYMOUS, ANONYMOUS_ID
+from coordd.access.explain import explain, split_resource
+from coordd.access.rules import RESOURCES, WHOLES
+from coordd.access.sealing import first_token
+from coordd.errors import DeniedError, NotFoundError
+from coordd.messages.acl_query import ExplainedTokens, ExplainTokens, TokenDetails
+from coordd.messages.query import TokenInfo
+from coordd_agent.catalog.node_ids import is_id
+from coordd_agent.consul.access import logins, policies, tokens
+from coordd_agent.consul.access.tokens import token_document
+from coordd_agent.consul.endpoint import Access, Answer, Endpoint, Json, Parameter, Read, Request
+from coordd_agent.consul.errors import HttpError
+
+_NEVER = "0001-01-01T00:00:00Z"
+_MOST_CHECKS = 64
+_INTENTION, _TREE = "intention", "write-prefix"
+
+
+class _Bootstrap(msgspec.Struct, rename="pascal"):
+    bootstrap_secret: str = ""
+
+
+class _Asked(msgspec.Struct, rename="pascal"):
+    resource: str = ""
+    segment: str = ""
+    access: str = ""
+
+
+async def _bootstrap(request: Request) -> Answer:
+    """Create the first management token, and the key that encrypts the secrets of all tokens."""
+    given = request.decoded(_Bootstrap, "Bad request: Request decode failed") if request.body.strip() else _Bootstrap()
+    if given.bootstrap_secret and not is_id(given.bootstrap_secret):
+        raise HttpError(400, "Bad request: BootstrapSecret must be a UUID")
+    accessor, secret = str(uuid.uuid4()), given.bootstrap_secret or str(uuid.uuid4())
+    command = first_token(accessor, secret, "Bootstrap Token (Global Management)")
+    try:
+        index = (await request.cluster.write(command)).index
+    except DeniedError as error:
+        raise HttpError(403, f"Permission denied: {error.text}") from error
+    made = TokenInfo(accessor, command.description, (), True, index, index, TokenDetails(created=time.time_ns()))
+    # Programs written for Consul's first ACLs look for the secret under `ID`.
+    return Answer({"ID": secret} | msgspec.to_builtins(token_document(made, secret)))
+
+
+def _replication(request: Request) -> Answer:
+    """Report that nothing is replicated, because each datacenter has its own tokens."""
+    return Answer(
+        {
+            "Enabled": False,
+            "Running": False,
+            "SourceDatacenter": "",
+            "ReplicationType": "",
+            "ReplicatedIndex": 0,
+            "ReplicatedRoleIndex": 0,
+            "ReplicatedTokenIndex": 0,
+            "LastSuccess": _NEVER,
+            "LastError": _NEVER,
+        }
+    )
+
+
+async def _authorize(request: Request) -> Answer:
+    """Return for each action in the body whether the caller's token allows it."""
+    asked = request.decoded(list[_Asked], "Bad request: Failed to decode request body")
+    if len(asked) > _MOST_CHECKS:
+        raise HttpError(400, f"Bad request: Refusing to process more than {_MOST_CHECKS} authorizations at once")
+    authorizer = await request.cluster.authorizer()
+    answers = []
+    for one in asked:
+        segment = {"Segment": one.segment} if one.segment else {}
+        answers.append({"Resource": one.resource, **segment, "Access": one.access, "Allow": _allows(authorizer, one)})
+    return Answer(answers)
+
+
+def _allows(authorizer: Authorizer, asked: _Asked) -> bool:
+    """Raises: HttpError for resources and access levels that Consul does not have."""
+    resource, access = asked.resource, asked.access.lower()
+    if resource not in (*RESOURCES, *WHOLES, _INTENTION):
+        raise HttpError(500, f'Invalid ACL resource requested: "{resource}"')
+    if access not in (("read", "write", "list", _TREE) if resource == "key" else ("read", "write")):
+        raise HttpError(500, f"Invalid access level for {resource} resource: {asked.access}")
+    if resource == _INTENTION:
+        return _allows_intention(authorizer, asked.segment, access)
+    if access == _TREE:
+        return authorizer.allows_prefix(resource, asked.segment, "write")
+    return authorizer.allows(resource, asked.segment, "write" if access == "write" else "read")
+
+
+def _allows_intention(authorizer: Authorizer, service: str, access: str) -> bool:
+    """Return whether the token may read or write intentions, the rules of Consul's service mesh.
+    There is no mesh, and no rule about writing them. So writing takes a management token or a
+    default policy that allows it."""
+    if access == "read" or authorizer.unrestricted:
+        return authorizer.allows("service", service, "read")
+    by_default = not authorizer.deciding("service", service).part
+    return by_default and authorizer.allows("service", service, "write")
+
+
+def _why(request: Request) -> Read:
+    accessor, resource, access = (request.first(name) for name in ("accessor", "resource", "access"))
+    if access not in ("read", "write"):
+        raise HttpError(400, "access is read or write")
+    split_resource(resource)
+    accessor = ANONYMOUS if accessor == ANONYMOUS_ID else accessor
+
+    def show(found: ExplainedTokens) -> Json:
+        try:
+            reason = explain(found, accessor, resource, cast("Verb", access))
+        except NotFoundError as error:
+            return Answer(error.text.encode(), 404, "text/plain; charset=utf-8")
+        return {"Allowed": reason.allowed, "Why": reason.why}
+
+    return Read(ExplainTokens(accessor), show)
+
+
+ENDPOINTS = (
+    Endpoint("PUT", "/v1/acl/bootstrap", _bootstrap, "Create the first management token", takes=_Bootstrap),
+    Endpoint(
+        "GET",
+        "/v1/acl/replication",
+        _replication,
+        "State of replication from another datacenter",
+        access=Access("anybody", why="it says that there is none"),
+    ),
+    Endpoint("POST", "/v1/internal/acl/authorize", _authorize, "What the caller's token may do", takes=list[_Asked]),
+    Endpoint(
+        "GET",
+        "/v1/coordd/why",
+        _why,
+        "Whether a token may do something, and which rule decides",
+        parameters=(
+            Parameter("accessor", "The token's AccessorID"),
+            Parameter("resource", "Such as key:app/config, service:web, node:n1 or operator"),
+            Parameter("access", "read or write"),
+        ),
+    ),
+    *logins.ENDPOINTS,
+    *policies.ENDPOINTS,
+    *tokens.ENDPOINTS,
+)

@@ -1,0 +1,123 @@
+"""Documents of policies and roles, and `?expanded`: a token with all from which it has its rights.
+
+Some policies are not stored: the built-in ones, and those that follow from identities and templated
+policies (`synthetic_policy`).
+"""
+
+import hashlib
+import json
+import uuid
+from collections.abc import Iterator, Sequence
+
+import msgspec
+
+from coordd.access.authorizer import Authorizer
+from coordd.access.builtin import GLOBAL_MANAGEMENT, as_hcl, as_stored, builtin, identity_rules
+from coordd.access.rules import parse_rules
+from coordd.messages.acl import Grants
+from coordd.messages.acl_query import ExplainedTokens, ExplainTokens, RoleInfo
+from coordd.messages.query import PolicyInfo, TokenInfo
+from coordd_agent.consul.access.schemas import AclPolicy, AclRole
+from coordd_agent.consul.access.shared import grants_document, stored_policies, stored_roles, with_hash
+from coordd_agent.consul.endpoint import Json, Request
+
+
+def policy_document(one: PolicyInfo) -> AclPolicy:
+    return with_hash(
+        AclPolicy(
+            one.id,
+            one.name,
+            one.description,
+            one.text or ("" if one.rules == "{}" else one.rules),
+            one.datacenters,
+            create_index=one.create_index,
+            modify_index=one.modify_index,
+        )
+    )
+
+
+def built_in(name_or_id: str) -> PolicyInfo | None:
+    found = builtin(name_or_id)
+    return as_stored(found) if found is not None else None
+
+
+def synthetic_policy(description: str, rules: str, datacenters: Sequence[str] = ()) -> AclPolicy:
+    """Return the policy that follows from an identity or a templated policy. `rules` are in HCL."""
+    digest = hashlib.blake2b(rules.encode(), digest_size=16).hexdigest()
+    return policy_document(
+        PolicyInfo(
+            f"synthetic-policy-{digest}",
+            f"synthetic policy {description}",
+            "",
+            0,
+            0,
+            str(uuid.UUID(digest)),
+            rules,
+            tuple(datacenters),
+        )
+    )
+
+
+def role_document(one: RoleInfo) -> AclRole:
+    document = AclRole(one.id, one.name, one.description, **grants_document(one.grants, one.policy_ids))
+    document.create_index, document.modify_index = one.create_index, one.modify_index
+    return with_hash(document)
+
+
+async def expanded(request: Request, token: TokenInfo) -> dict[str, Json]:
+    """Return the fields that `?expanded` adds to a token's document. Raises: DeniedError."""
+    grants = token.details.grants
+    if token.management:
+        grants = msgspec.structs.replace(grants, policies=(GLOBAL_MANAGEMENT, *grants.policies))
+    roles, granted, found = await _rights_of(request, grants, token.details.roles)
+    policies = {one.id: policy_document(one) for one in found}
+    policies |= {one.id: one for each in granted for one in _of_identities(each)}
+    explained = await request.cluster.find(ExplainTokens(token.accessor), ExplainedTokens)
+    return {
+        "ExpandedPolicies": list(policies.values()),
+        "ExpandedRoles": [role_document(one) for one in roles],
+        "NamespaceDefaultPolicies": None,
+        "NamespaceDefaultRoles": None,
+        "AgentACLDefaultPolicy": explained.default,
+        "AgentACLDownPolicy": "extend-cache",
+        "ResolvedByAgent": request.agent.node,
+    }
+
+
+async def may_write_acl(request: Request, grants: Grants, roles: Sequence[str]) -> bool:
+    """Return whether these grants and roles (ids) allow to write ACLs, and so to see all secrets."""
+    _, granted, policies = await _rights_of(request, grants, roles)
+    rules = [text for one in granted for _, text in identity_rules(one)]
+    rules += [one.rules for one in policies if one.here]
+    return Authorizer([parse_rules(text) for text in rules]).allows("acl", "", "write")
+
+
+async def _rights_of(
+    request: Request, grants: Grants, roles: Sequence[str]
+) -> tuple[list[RoleInfo], list[Grants], list[PolicyInfo]]:
+    """Return the roles with these ids, the given grants with those of the roles, and their
+    policies."""
+    own = [one for one in await stored_roles(request) if one.id in roles]
+    granted = [grants, *(one.grants for one in own)]
+    stored = {one.name: one for one in await stored_policies(request)}
+    names = dict.fromkeys(name for one in granted for name in one.policies)
+    found = (stored.get(name) or built_in(name) for name in names)
+    return own, granted, [one for one in found if one is not None]
+
+
+def _of_identities(grants: Grants) -> Iterator[AclPolicy]:
+    """Return the policies of all identities and templates, also of those for other datacenters."""
+    for service in grants.services:
+        alone = Grants(services=(msgspec.structs.replace(service, here=True),))
+        yield _of_one(f'for service identity "{service.service}"', alone, service.datacenters)
+    for node in grants.nodes:
+        alone = Grants(nodes=(msgspec.structs.replace(node, here=True),))
+        yield _of_one(f'for node identity "{node.node}"', alone, (node.datacenter,))
+    for one in grants.templates:
+        alone = Grants(templates=(msgspec.structs.replace(one, here=True),))
+        yield _of_one(f"generated from templated policy: {one.template}", alone, one.datacenters)
+
+
+def _of_one(about: str, alone: Grants, datacenters: Sequence[str]) -> AclPolicy:
+    ((_, rules),) = identity_rules(alone)
+    return synthetic_policy(about, as_hcl(json.loads(rules)), datacenters)

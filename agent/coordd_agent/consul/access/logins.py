@@ -1,0 +1,316 @@
+"""/v1/acl/auth-method, binding-rule, login and logout: an ACL token for a JSON Web Token.
+
+An auth method says which JSON Web Tokens are accepted, and its binding rules which rights they
+give.
+"""
+
+import json
+import re
+import uuid
+from typing import Any
+
+import msgspec
+
+from coordd.access.builtin import AGENT
+from coordd.access.logins import KIND, SELECTOR_SHAPE, can_be_filled, check_config, public_key
+from coordd.access.sealing import hash_of
+from coordd.errors import ConflictError, InvalidError
+from coordd.expressions.filters import compile_expression, load_parser
+from coordd.messages.acl import AclRemoveBindingRule, AclRemoveMethod, AclSetBindingRule, AclSetMethod
+from coordd.messages.acl_query import (
+    AuthMethodInfo,
+    AuthMethods,
+    BindingRuleInfo,
+    BindingRules,
+    ListAuthMethods,
+    ListBindingRules,
+    Login,
+    OwnToken,
+)
+from coordd.messages.client import Written
+from coordd.messages.command import AclDeleteToken, Failure
+from coordd.messages.durations import format_duration
+from coordd.messages.query import Tokens
+from coordd_agent.catalog.node_ids import is_id
+from coordd_agent.consul.access.shared import ACL_WRITE, NOT_FOUND, body, lookup_fault
+from coordd_agent.consul.access.tokens import DAY, MINUTE, token_document
+from coordd_agent.consul.endpoint import ABSENT, Access, Answer, Endpoint, Json, Parameter, Read, Request
+from coordd_agent.consul.errors import HttpError
+from coordd_agent.services.consul_json import Duration
+
+_MILLISECOND = 10**6
+_METHOD_NAME = re.compile(r"[A-Za-z0-9_-]{1,128}")
+_BIND_TYPES = ("service", "node", "role", "policy")
+
+
+class _Method(msgspec.Struct, rename="pascal"):
+    name: str = ""
+    type: str = ""
+    display_name: str = ""
+    description: str = ""
+    max_token_ttl: Duration = msgspec.field(name="MaxTokenTTL", default=0)
+    token_locality: str = ""
+    config: dict[str, Any] = msgspec.field(default_factory=dict)
+    create_index: int = 0
+    modify_index: int = 0
+
+
+class _Rule(msgspec.Struct, rename="pascal"):
+    id: str = msgspec.field(name="ID", default="")
+    description: str = ""
+    auth_method: str = ""
+    selector: str = ""
+    bind_type: str = ""
+    bind_name: str = ""
+    create_index: int = 0
+    modify_index: int = 0
+
+
+class _Login(msgspec.Struct, rename="pascal"):
+    auth_method: str = ""
+    bearer_token: str = ""
+    meta: dict[str, str] = msgspec.field(default_factory=dict)
+
+
+# --- auth methods -------------------------------------------------------------------------------------------------------
+
+
+def _method(one: AuthMethodInfo, *, listed: bool = False) -> dict[str, Json]:
+    ttl = one.max_ttl_ms * _MILLISECOND
+    return {
+        "Name": one.name,
+        "Type": one.kind,
+        **({"DisplayName": one.display_name} if one.display_name else {}),
+        **({"Description": one.description} if one.description else {}),
+        **({"MaxTokenTTL": format_duration(ttl)} if ttl else {}),
+        **({"TokenLocality": one.locality} if one.locality else {}),
+        **({} if listed else {"Config": json.loads(one.config)}),
+        "CreateIndex": one.create_index,
+        "ModifyIndex": one.modify_index,
+    }
+
+
+def _methods(request: Request) -> Read:
+    return Read(ListAuthMethods(), lambda found: [_method(one, listed=True) for one in found.methods])
+
+
+async def _known(request: Request, name: str) -> AuthMethodInfo | None:
+    return next(iter((await request.cluster.find(ListAuthMethods(name), AuthMethods)).methods), None)
+
+
+def _one_method(request: Request) -> Read:
+    name = _named(request, "name", "auth method name")
+    return Read(ListAuthMethods(name), lambda found: _method(found.methods[0]) if found.methods else ABSENT)
+
+
+def _named(request: Request, argument: str, what: str) -> str:
+    if not (name := request.arguments[argument]):
+        raise HttpError(400, f"Bad request: Missing {what}")
+    return name
+
+
+async def _put_method(request: Request) -> Answer:
+    """Create or change an auth method, whose name may stand in the path or in the body."""
+    name = request.arguments.get("name", "")
+    given = body(request, _Method, "AuthMethod")
+    if name and given.name not in ("", name):
+        raise HttpError(400, "Bad request: AuthMethod Name in URL and payload do not match")
+    given.name = given.name or name
+    if not given.name:
+        raise HttpError(400, "Invalid Auth Method: no Name is set")
+    if not _METHOD_NAME.fullmatch(given.name):
+        raise HttpError(400, "Invalid Auth Method: invalid Name. Only alphanumeric characters, '-' and '_' are allowed")
+    if not given.type and await _known(request, given.name) is not None:
+        given.type = KIND
+    if given.type != KIND:
+        raise HttpError(400, f"Invalid Auth Method: Type should be one of: [{KIND}]")
+    return await _set_method(request, given)
+
+
+async def _set_method(request: Request, given: _Method) -> Answer:
+    for limit, wrong, what in (
+        (DAY, given.max_token_ttl > DAY, "more"),
+        (MINUTE, given.max_token_ttl and given.max_token_ttl < MINUTE, "less"),
+    ):
+        if wrong:
+            ttl = format_duration(given.max_token_ttl)
+            raise HttpError(400, f"MaxTokenTTL {ttl} cannot be {what} than {format_duration(limit)}")
+    if given.token_locality not in ("", "local", "global"):
+        raise HttpError(400, "Invalid Auth Method: TokenLocality should be one of 'local' or 'global'")
+    config = json.dumps(given.config, ensure_ascii=False, sort_keys=True)
+    for number, key in enumerate(check_config(config)["JWTValidationPubKeys"]):
+        try:
+            public_key(key)
+        except ValueError as error:
+            about = f"error parsing public key JWTValidationPubKeys[{number}]"
+            raise HttpError(400, f"Invalid Auth Method: {about}: it holds no valid public key") from error
+    command = AclSetMethod(
+        given.name,
+        KIND,
+        given.description,
+        given.display_name,
+        given.max_token_ttl // _MILLISECOND,
+        given.token_locality,
+        config,
+    )
+    await request.cluster.write(command)
+    found = await _known(request, given.name)
+    return Answer(_method(found)) if found is not None else ABSENT
+
+
+async def _delete_method(request: Request) -> Answer:
+    name = _named(request, "name", "auth method name")
+    await request.cluster.write(AclRemoveMethod(name))
+    return Answer(True)
+
+
+# --- binding rules ------------------------------------------------------------------------------------------------------
+
+
+def _rule(one: BindingRuleInfo) -> dict[str, Json]:
+    return {
+        "ID": one.id,
+        "Description": one.description,
+        "AuthMethod": one.method,
+        "Selector": one.selector,
+        "BindType": one.bind_type,
+        "BindName": one.bind_name,
+        "CreateIndex": one.create_index,
+        "ModifyIndex": one.modify_index,
+    }
+
+
+def _rules(request: Request) -> Read:
+    method = request.first("authmethod")
+    return Read(ListBindingRules(), lambda found: [_rule(one) for one in found.rules if method in ("", one.method)])
+
+
+async def _known_rule(request: Request, rule: str) -> BindingRuleInfo | None:
+    return next(iter((await request.cluster.find(ListBindingRules(rule), BindingRules)).rules), None)
+
+
+def _one_rule(request: Request) -> Read:
+    rule = _named(request, "id", "binding rule ID").lower()
+    if fault := lookup_fault("binding rule", rule):
+        raise HttpError(400, fault, read=True)
+    return Read(ListBindingRules(rule), lambda found: _rule(found.rules[0]) if found.rules else ABSENT)
+
+
+async def _create_rule(request: Request) -> Answer:
+    given = body(request, _Rule, "BindingRule")
+    if given.id:
+        raise HttpError(400, "Bad request: BindingRule ID in URL and payload do not match")
+    return await _set_rule(request, str(uuid.uuid4()), given)
+
+
+async def _change_rule(request: Request) -> Answer:
+    if not (rule := request.arguments["id"].lower()):
+        return await _create_rule(request)
+    given = body(request, _Rule, "BindingRule")
+    if given.id.lower() not in ("", rule):
+        raise HttpError(400, "Bad request: BindingRule ID in URL and payload do not match")
+    old = await _known_rule(request, rule)
+    if old is None:
+        raise HttpError(404, f"cannot find binding rule {rule}")
+    if given.auth_method not in ("", old.method):
+        raise HttpError(400, "the AuthMethod field of an Binding Rule is immutable")
+    given.auth_method = old.method
+    return await _set_rule(request, rule, given)
+
+
+async def _set_rule(request: Request, rule: str, given: _Rule) -> Answer:
+    if not given.auth_method:
+        raise HttpError(400, "Invalid Binding Rule: no AuthMethod is set")
+    if (method := await _known(request, given.auth_method)) is None:
+        raise HttpError(400, f'cannot find auth method with name "{given.auth_method}"')
+    if given.selector:
+        await load_parser()
+        try:
+            compile_expression(given.selector, SELECTOR_SHAPE)
+        except InvalidError as error:
+            raise HttpError(400, f"Invalid Binding Rule: Selector is invalid: {error.text}") from error
+    for name, value in (("BindType", given.bind_type), ("BindName", given.bind_name)):
+        if not value:
+            raise HttpError(400, f"Invalid Binding Rule: no {name} is set")
+    kind: Any = given.bind_type
+    if kind not in _BIND_TYPES:
+        raise HttpError(400, f'Invalid Binding Rule: unknown BindType "{kind}"; known are {", ".join(_BIND_TYPES)}')
+    if not can_be_filled(kind, given.bind_name, method.config):
+        raise HttpError(400, "Invalid Binding Rule: invalid BindName")
+    await request.cluster.write(
+        AclSetBindingRule(rule, given.auth_method, kind, given.bind_name, given.selector, given.description)
+    )
+    found = await _known_rule(request, rule)
+    return Answer(_rule(found)) if found is not None else ABSENT
+
+
+async def _delete_rule(request: Request) -> Answer:
+    rule = _named(request, "id", "binding rule ID").lower()
+    if not is_id(rule):
+        raise HttpError(400, "failed binding rule lookup: index error: UUID must be 36 characters")
+    await request.cluster.write(AclRemoveBindingRule(rule))
+    return Answer(True)
+
+
+# --- in and out ---------------------------------------------------------------------------------------------------------
+
+
+async def _log_in(request: Request) -> Answer:
+    given = request.decoded(_Login, "Bad request: Failed to decode request body")
+    accessor, secret = str(uuid.uuid4()), str(uuid.uuid4())
+    meta = f": {json.dumps(given.meta, sort_keys=True)}" if given.meta else ""
+    login = Login(
+        given.auth_method,
+        given.bearer_token.encode(),
+        accessor,
+        hash_of(secret),
+        f"token created via login{meta}"[:256],
+        request.agent.datacenter,
+    )
+    try:
+        reply = await request.cluster.request(login)
+    except ConflictError as error:
+        raise HttpError(401, "ACL support disabled") from error
+    if isinstance(reply, Written) and isinstance(reply.result, Failure):
+        raise HttpError(500, reply.result.text)
+    found = (await request.cluster.read_as(secret, OwnToken())).value
+    if not isinstance(found, Tokens) or not found.tokens:
+        raise HttpError(403, NOT_FOUND)
+    return Answer(token_document(found.tokens[0], secret))
+
+
+async def _log_out(request: Request) -> Answer:
+    """Delete the caller's token, if a login has created it."""
+    if not request.token:
+        raise HttpError(403, NOT_FOUND)
+    own = next(iter((await request.cluster.find(OwnToken(), Tokens)).tokens), None)
+    if own is None or own.details.method in ("", AGENT):
+        raise HttpError(403, "Permission denied: token wasn't created via login")
+    await request.cluster.write(AclDeleteToken(own.accessor))
+    return Answer(True)
+
+
+_OPEN = Access("anybody", why="the auth method decides who may log in")
+
+ENDPOINTS = (
+    Endpoint("GET", "/v1/acl/auth-methods", _methods, "Ways to log in"),
+    Endpoint("PUT", "/v1/acl/auth-method", _put_method, "Create or change an auth method", ACL_WRITE, takes=_Method),
+    Endpoint("GET", "/v1/acl/auth-method/{name}", _one_method, "One auth method"),
+    Endpoint(
+        "PUT", "/v1/acl/auth-method/{name}", _put_method, "Create or change an auth method", ACL_WRITE, takes=_Method
+    ),
+    Endpoint("DELETE", "/v1/acl/auth-method/{name}", _delete_method, "Delete it, with its rules and tokens", ACL_WRITE),
+    Endpoint(
+        "GET",
+        "/v1/acl/binding-rules",
+        _rules,
+        "What logins give",
+        parameters=(Parameter("authmethod", "Those of this auth method"),),
+    ),
+    Endpoint("PUT", "/v1/acl/binding-rule", _create_rule, "Create a binding rule", ACL_WRITE, takes=_Rule),
+    Endpoint("GET", "/v1/acl/binding-rule/{id}", _one_rule, "One binding rule"),
+    Endpoint("PUT", "/v1/acl/binding-rule/{id}", _change_rule, "Change a binding rule", ACL_WRITE, takes=_Rule),
+    Endpoint("DELETE", "/v1/acl/binding-rule/{id}", _delete_rule, "Delete a binding rule", ACL_WRITE),
+    Endpoint("POST", "/v1/acl/login", _log_in, "Get a token for a JSON Web Token", _OPEN, takes=_Login),
+    Endpoint("POST", "/v1/acl/logout", _log_out, "End the token that a login has made"),
+)

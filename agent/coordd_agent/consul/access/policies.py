@@ -1,0 +1,299 @@
+"""/v1/acl/policy and /v1/acl/role: sets of rules, and sets of policies."""
+
+import json
+import re
+import uuid
+from collections.abc import Iterable
+
+from coordd.access.builtin import GLOBAL_MANAGEMENT, TEMPLATES, Template, as_hcl, builtin
+from coordd.access.consul_rules import rules_of
+from coordd.errors import InvalidError
+from coordd.messages.acl import AclRemovePolicy, AclRemoveRole, AclSetPolicy, AclSetRole
+from coordd.messages.acl_query import ListRoles, RoleInfo
+from coordd.messages.query import ListPolicies, Policies, PolicyInfo
+from coordd_agent.catalog.node_ids import is_id
+from coordd_agent.consul.access.expanded import built_in, policy_document, role_document, synthetic_policy
+from coordd_agent.consul.access.schemas import AclPolicy, AclPolicyInList, AclRole, AclTemplateVariables
+from coordd_agent.consul.access.shared import (
+    ACL_READ,
+    ACL_WRITE,
+    body,
+    grants_from,
+    lookup_fault,
+    named,
+    policy_names,
+    stored_policies,
+    stored_roles,
+    unknown,
+)
+from coordd_agent.consul.endpoint import ABSENT, Answer, Endpoint, Json, Parameter, Read, Request
+from coordd_agent.consul.errors import HttpError
+
+_NAME = re.compile(r"[A-Za-z0-9_-]+")
+_LONGEST_NAME = {"Policy": 128, "Role": 256}
+
+
+# --- policies -----------------------------------------------------------------------------------------------------------
+
+
+def _policies(request: Request) -> Read[list[AclPolicyInList]]:
+
+    def show(found: Policies) -> Json:
+        management = built_in(GLOBAL_MANAGEMENT)
+        return [_in_list(policy_document(one)) for one in (management, *found.policies) if one is not None]
+
+    return Read(ListPolicies(), show)
+
+
+def _in_list(one: AclPolicy) -> AclPolicyInList:
+    indexes = one.create_index, one.modify_index
+    return AclPolicyInList(one.datacenters or None, one.id, one.name, one.description, one.hash, *indexes)
+
+
+def _policy_by_id(request: Request) -> Read[AclPolicy]:
+    policy = _id(request, "policy")
+
+    def show(found: Policies) -> Json:
+        return _one_policy(built_in(policy) or next((one for one in found.policies if one.id == policy), None))
+
+    return Read(ListPolicies(), show)
+
+
+def _policy_by_name(request: Request) -> Read[AclPolicy]:
+    # Consul's Go client escapes the name twice.
+    if not (name := request.arguments["name"].replace("%2F", "/").replace("%2f", "/")):
+        raise HttpError(400, "Bad request: Missing policy Name")
+    return Read(ListPolicies(), lambda found: _one_policy(built_in(name.lower()) or named(found.policies, name)))
+
+
+def _one_policy(one: PolicyInfo | None) -> Json:
+    return policy_document(one) if one is not None else unknown("Requested policy does not exist: ACL not found", 404)
+
+
+def _id(request: Request, what: str) -> str:
+    if not (identity := request.arguments["id"].lower()):
+        raise HttpError(400, f"Bad request: Missing {what} ID")
+    if fault := lookup_fault(what, identity):
+        raise HttpError(400, fault, read=True)
+    return identity
+
+
+async def _create_policy(request: Request) -> Answer[AclPolicy]:
+    given = body(request, AclPolicy, "Policy")
+    if given.id:
+        raise HttpError(400, "Bad request: Cannot specify the ID when creating a new policy")
+    _check_name("Policy", given.name)
+    known = await _known_policies(request)
+    if named(known.values(), given.name) is not None or builtin(given.name.lower()) is not None:
+        raise HttpError(400, f'Invalid Policy: A Policy with Name "{given.name}" already exists')
+    return await _set_policy(request, str(uuid.uuid4()), given)
+
+
+async def _change_policy(request: Request) -> Answer[AclPolicy]:
+    """Change a policy, or create one if the path has no id, as in Consul."""
+    if not request.arguments["id"]:
+        return await _create_policy(request)
+    given = body(request, AclPolicy, "Policy")
+    policy = _id_to_change(request, "Policy", given)
+    if (fixed := built_in(policy)) is not None:
+        return _unchanged(fixed, given)
+    known = await _known_policies(request)
+    if policy not in known:
+        raise HttpError(404, f"cannot find policy {policy}")
+    if _is_taken(known.values(), given.name, policy) or builtin(given.name.lower()) is not None:
+        raise HttpError(400, f'Invalid Policy: A policy with name "{given.name}" already exists')
+    return await _set_policy(request, policy, given)
+
+
+def _unchanged(fixed: PolicyInfo, given: AclPolicy) -> Answer:
+    """Return a built-in policy that a client sends back. Raises: HttpError if something differs."""
+    policy = f"the builtin {fixed.name} policy is not permitted"
+    if given.datacenters:
+        raise HttpError(400, f"Changing the Datacenters of {policy}")
+    if given.rules != fixed.text:
+        raise HttpError(400, f"Changing the Rules for {policy}")
+    if (given.name, given.description) != (fixed.name, fixed.description):
+        raise HttpError(400, f"Changing the Name or Description of {policy}")
+    return Answer(policy_document(fixed))
+
+
+def _check_name(what: str, name: str) -> None:
+    if not name:
+        raise HttpError(400, f"Invalid {what}: no Name is set")
+    if len(name) > _LONGEST_NAME[what] or not _NAME.fullmatch(name):
+        raise HttpError(400, f"Invalid {what}: invalid Name. Only alphanumeric characters, '-' and '_' are allowed")
+
+
+def _id_to_change(request: Request, what: str, given: AclPolicy | AclRole) -> str:
+    """Return the id in the path. Raises: HttpError, also for another id or an invalid name in the
+    body."""
+    identity = request.arguments["id"].lower()
+    if given.id.lower() not in ("", identity):
+        raise HttpError(400, f"Bad request: {what} ID in URL and payload do not match")
+    _check_name(what, given.name)
+    if not is_id(identity):
+        raise HttpError(400, f"{what} ID invalid UUID")
+    return identity
+
+
+def _is_taken(known: Iterable[PolicyInfo | RoleInfo], name: str, own: str) -> bool:
+    other = named((one for one in known if one.id != own), name)
+    return other is not None
+
+
+async def _known_policies(request: Request) -> dict[str, PolicyInfo]:
+    return {one.id: one for one in await stored_policies(request)}
+
+
+async def _set_policy(request: Request, policy: str, given: AclPolicy) -> Answer:
+    try:
+        rules = rules_of(given.rules)
+    except InvalidError as error:
+        raise HttpError(400 if error.text.startswith("Invalid") else 500, error.text) from error
+    here = not given.datacenters or request.agent.datacenter in given.datacenters
+    command = AclSetPolicy(policy, given.name, rules, given.rules, given.description, tuple(given.datacenters), here)
+    await request.cluster.write(command)
+    return Answer(policy_document((await _known_policies(request))[policy]))
+
+
+async def _delete_policy(request: Request) -> Answer[bool]:
+    policy = _id(request, "policy")
+    if (fixed := builtin(policy)) is not None:
+        raise HttpError(400, f"Delete operation not permitted on the builtin {fixed.name} policy")
+    await request.cluster.write(AclRemovePolicy(policy))
+    return Answer(True)
+
+
+# --- templated policies -------------------------------------------------------------------------------------------------
+
+
+def _template(name: str) -> Template:
+    if (found := TEMPLATES.get(name)) is None:
+        raise HttpError(404, f"Invalid templated policy Name: {name}")
+    return found
+
+
+def _shown_template(name: str) -> dict[str, Json]:
+    template = TEMPLATES[name]
+    schema = {"type": "object", "properties": {"name": {"type": "string"}}, "required": ["name"]}
+    return {
+        "TemplateName": name,
+        "Schema": json.dumps(schema) if template.named else "",
+        "Template": as_hcl(template.filled("{{.Name}}")),
+        "Description": template.description,
+    }
+
+
+def _templates(request: Request) -> Answer:
+    return Answer({name: _shown_template(name) for name in TEMPLATES})
+
+
+def _one_template(request: Request) -> Answer:
+    name = request.arguments["name"]
+    _template(name)
+    return Answer(_shown_template(name))
+
+
+def _preview(request: Request) -> Answer:
+    """Return the policy that a template gives with these variables, without storing it."""
+    name = request.arguments["name"]
+    template = _template(name)
+    given = body(request, AclTemplateVariables, "Templated Policy") if request.body.strip() else AclTemplateVariables()
+    if template.named and not given.name:
+        raise HttpError(400, f"validation error with templated policy {name}: name is missing")
+    rules = as_hcl(template.filled(given.name))
+    return Answer(synthetic_policy(f"generated from templated policy: {name}", rules))
+
+
+# --- roles --------------------------------------------------------------------------------------------------------------
+
+
+def _roles(request: Request) -> Read[list[AclRole]]:
+    policy = request.first("policy").lower()
+    return Read(
+        ListRoles(),
+        lambda found: [role_document(one) for one in found.roles if not policy or policy in one.policy_ids],
+    )
+
+
+def _role_by_id(request: Request) -> Read[AclRole]:
+    role = _id(request, "role")
+    return Read(ListRoles(role), lambda found: _one_role(next(iter(found.roles), None)))
+
+
+def _role_by_name(request: Request) -> Read[AclRole]:
+    if not (name := request.arguments["name"]):
+        raise HttpError(400, "Bad request: Missing role Name")
+    return Read(ListRoles(), lambda found: _one_role(named(found.roles, name)))
+
+
+def _one_role(one: RoleInfo | None) -> Json:
+    return role_document(one) if one is not None else ABSENT
+
+
+async def _create_role(request: Request) -> Answer[AclRole]:
+    given = body(request, AclRole, "Role")
+    if given.id:
+        raise HttpError(400, "Bad request: Role ID in URL and payload do not match")
+    _check_name("Role", given.name)
+    known = await _known_roles(request)
+    if named(known.values(), given.name) is not None:
+        raise HttpError(400, f'Invalid Role: A Role with Name "{given.name}" already exists')
+    return await _set_role(request, str(uuid.uuid4()), given)
+
+
+async def _change_role(request: Request) -> Answer[AclRole]:
+    if not request.arguments["id"]:
+        return await _create_role(request)
+    given = body(request, AclRole, "Role")
+    role = _id_to_change(request, "Role", given)
+    known = await _known_roles(request)
+    if role not in known:
+        raise HttpError(404, f"cannot find role {role}")
+    if _is_taken(known.values(), given.name, role):
+        raise HttpError(400, f'Invalid Role: A role with name "{given.name}" already exists')
+    return await _set_role(request, role, given)
+
+
+async def _known_roles(request: Request) -> dict[str, RoleInfo]:
+    return {one.id: one for one in await stored_roles(request)}
+
+
+async def _set_role(request: Request, role: str, given: AclRole) -> Answer:
+    grants = grants_from(request, given, "role", await policy_names(request, given.policies))
+    await request.cluster.write(AclSetRole(role, given.name, given.description, grants))
+    return Answer(role_document((await _known_roles(request))[role]))
+
+
+async def _delete_role(request: Request) -> Answer[bool]:
+    role = _id(request, "role")
+    await request.cluster.write(AclRemoveRole(role))
+    return Answer(True)
+
+
+ENDPOINTS = (
+    Endpoint("GET", "/v1/acl/policies", _policies, "All policies, without their rules"),
+    Endpoint("PUT", "/v1/acl/policy", _create_policy, "Create a policy", ACL_WRITE, takes=AclPolicy),
+    Endpoint("GET", "/v1/acl/policy/{id}", _policy_by_id, "One policy"),
+    Endpoint("PUT", "/v1/acl/policy/{id}", _change_policy, "Change a policy", ACL_WRITE, takes=AclPolicy),
+    Endpoint("DELETE", "/v1/acl/policy/{id}", _delete_policy, "Delete a policy, and the links to it", ACL_WRITE),
+    Endpoint("GET", "/v1/acl/policy/name/{name}", _policy_by_name, "One policy, by its name"),
+    Endpoint("GET", "/v1/acl/templated-policies", _templates, "Rules for usual purposes", ACL_READ),
+    Endpoint("GET", "/v1/acl/templated-policy/name/{name*}", _one_template, "One templated policy", ACL_READ),
+    Endpoint(
+        "POST",
+        "/v1/acl/templated-policy/preview/{name*}",
+        _preview,
+        "What a templated policy comes to",
+        ACL_READ,
+        takes=AclTemplateVariables,
+    ),
+    Endpoint(
+        "GET", "/v1/acl/roles", _roles, "All roles", parameters=(Parameter("policy", "Those with this policy's id"),)
+    ),
+    Endpoint("PUT", "/v1/acl/role", _create_role, "Create a role", ACL_WRITE, takes=AclRole),
+    Endpoint("GET", "/v1/acl/role/{id}", _role_by_id, "One role"),
+    Endpoint("PUT", "/v1/acl/role/{id}", _change_role, "Change a role", ACL_WRITE, takes=AclRole),
+    Endpoint("DELETE", "/v1/acl/role/{id}", _delete_role, "Delete a role, and the links to it", ACL_WRITE),
+    Endpoint("GET", "/v1/acl/role/name/{name}", _role_by_name, "One role, by its name"),
+)

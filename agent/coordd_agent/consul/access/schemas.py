@@ -1,0 +1,108 @@
+"""Tokens, policies and roles as JSON documents: those that clients send, and those that they get.
+
+The last five fields of a token or role are ignored in requests: programs send them back when they
+change something.
+"""
+
+from datetime import datetime
+
+import msgspec
+
+from coordd.types import Index
+from coordd_agent.consul.schemas import Document, always
+from coordd_agent.services.consul_json import Duration
+
+
+class AclPolicy(Document):
+    id: str = always(str, "ID")
+    name: str = always(str)
+    description: str = always(str)
+    rules: str = always(str)
+    datacenters: tuple[str, ...] = ()
+    hash: str = always(str)
+    create_index: Index = always(int)
+    modify_index: Index = always(int)
+    namespace: str = ""
+    partition: str = ""
+
+
+class AclPolicyInList(Document):
+    datacenters: tuple[str, ...] | None = always(lambda: None)
+    id: str = always(str, "ID")
+    name: str = always(str)
+    description: str = always(str)
+    hash: str = always(str)
+    create_index: Index = always(int)
+    modify_index: Index = always(int)
+
+
+class AclLink(Document):
+    """A link to a policy or a role, by id or by name."""
+
+    id: str = always(str, "ID")
+    name: str = always(str)
+
+
+class AclServiceIdentity(Document):
+    service_name: str = always(str)
+    datacenters: tuple[str, ...] = ()
+
+
+class AclNodeIdentity(Document):
+    node_name: str = always(str)
+    datacenter: str = always(str)
+
+
+class AclTemplateVariables(Document):
+    name: str = msgspec.field(name="name", default="")
+
+
+class AclTemplatedPolicy(Document):
+    template_name: str = always(str)
+    template_id: str = msgspec.field(name="TemplateID", default="")
+    template_variables: AclTemplateVariables | None = None
+    datacenters: tuple[str, ...] = ()
+
+
+class AclRole(Document):
+    id: str = always(str, "ID")
+    name: str = always(str)
+    description: str = always(str)
+    policies: tuple[AclLink, ...] = ()
+    service_identities: tuple[AclServiceIdentity, ...] = ()
+    templated_policies: tuple[AclTemplatedPolicy, ...] = ()
+    node_identities: tuple[AclNodeIdentity, ...] = ()
+    hash: str = always(str)
+    create_index: Index = always(int)
+    modify_index: Index = always(int)
+    namespace: str = ""
+    partition: str = ""
+
+
+class AclToken(Document):
+    accessor_id: str = always(str, "AccessorID")
+    secret_id: str = always(str, "SecretID")
+    description: str = always(str)
+    policies: tuple[AclLink, ...] = ()
+    service_identities: tuple[AclServiceIdentity, ...] = ()
+    templated_policies: tuple[AclTemplatedPolicy, ...] = ()
+    node_identities: tuple[AclNodeIdentity, ...] = ()
+    roles: tuple[AclLink, ...] = ()
+    local: bool = always(bool)
+    auth_method: str = ""
+    expiration_time: str = ""
+    create_time: str = always(str)
+    hash: str = always(str)
+    create_index: Index = always(int)
+    modify_index: Index = always(int)
+    namespace: str = ""
+    partition: str = ""
+
+
+class GivenToken(AclToken):
+    """A token as a client sends it."""
+
+    name: str = ""
+    """Sent by clients for versions after Consul 1.21, and not stored."""
+    expiration_ttl: Duration = msgspec.field(name="ExpirationTTL", default=0)
+    expiration_time: datetime | None = None  # type: ignore[assignment]  # a text elsewhere, which has nanoseconds

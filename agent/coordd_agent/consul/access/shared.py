@@ -1,0 +1,202 @@
+"""What the ACL endpoints share: access, bodies, links to policies and roles, and hashes."""
+
+import hashlib
+import re
+from collections.abc import Iterable, Sequence
+from datetime import UTC, datetime, timedelta
+from typing import Any, Protocol, TypeVar
+
+import msgspec
+
+from coordd.access.builtin import TEMPLATES, builtin
+from coordd.messages.acl import Grants, NodeIdentity, ServiceIdentity, TemplatedPolicy
+from coordd.messages.acl_query import ListRoles, RoleInfo, Roles
+from coordd.messages.query import ListPolicies, Policies, PolicyInfo
+from coordd_agent.catalog.node_ids import is_id
+from coordd_agent.consul.access.schemas import (
+    AclLink,
+    AclNodeIdentity,
+    AclPolicy,
+    AclRole,
+    AclServiceIdentity,
+    AclTemplatedPolicy,
+    AclTemplateVariables,
+    AclToken,
+)
+from coordd_agent.consul.endpoint import Access, Answer, Request
+from coordd_agent.consul.errors import HttpError
+
+T = TypeVar("T")
+Hashed = TypeVar("Hashed", AclPolicy, AclRole, AclToken)
+
+NOT_FOUND = "ACL not found"
+
+
+def unknown(text: str = NOT_FOUND, status: int = 403) -> Answer:
+    """Return the reply for something that does not exist, with the headers of a read."""
+    return Answer(text.encode(), status, "text/plain; charset=utf-8")
+
+
+_IDENTITY = re.compile(r"[a-z0-9]([a-z0-9_-]*[a-z0-9])?")
+_LONGEST_IDENTITY = 256
+_NOT_HASHED = ("SecretID", "Hash", "CreateIndex", "ModifyIndex")
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+
+
+ACL_READ, ACL_WRITE = Access("cluster", "acl"), Access("cluster", "acl", "write")
+"""Rights that are checked first, so that nobody without them learns what is wrong with a request.
+The servers check again."""
+
+
+# --- what comes in ------------------------------------------------------------------------------------------------------
+
+
+def body(request: Request, shape: type[T], what: str) -> T:
+    return request.decoded(shape, f"Bad request: {what} decoding failed")
+
+
+def lookup_fault(what: str, identity: str) -> str | None:
+    return None if is_id(identity) else f"failed acl {what} lookup: index error: UUID must be 36 characters"
+
+
+class _Named(Protocol):
+    @property
+    def name(self) -> str: ...
+
+
+Named = TypeVar("Named", bound=_Named)
+
+
+def named(found: Iterable[Named], name: str) -> Named | None:
+    """Return the policy or role with this name, without regard to case. If several names differ
+    only in case, as older ones may, the exact one wins."""
+    alike = [one for one in found if one.name.lower() == name.lower()]
+    return next((one for one in alike if one.name == name), alike[0] if alike else None)
+
+
+def grants_from(request: Request, given: AclToken | AclRole, owner: str, policies: tuple[str, ...]) -> Grants:
+    """Return the rights that a body gives. `owner` is "token" or "role", for errors. Raises:
+    HttpError."""
+    services: list[ServiceIdentity] = []
+    nodes: list[NodeIdentity] = []
+    for service in _merged(given.service_identities):
+        if not service.service_name:
+            raise HttpError(400, f"Service identity is missing the service name field on this {owner}")
+        if not _fits(service.service_name):
+            raise HttpError(
+                400,
+                f'Service identity "{service.service_name}" has an invalid name. Only lowercase alphanumeric characters, '
+                "'-' and '_' are allowed",
+            )
+        datacenters = tuple(service.datacenters)
+        here = not datacenters or request.agent.datacenter in datacenters
+        services.append(ServiceIdentity(service.service_name, datacenters, here))
+    for node in given.node_identities:
+        if not node.node_name:
+            raise HttpError(400, f"Node identity is missing the node name field on this {owner}")
+        if not node.datacenter:
+            raise HttpError(400, f"Node identity is missing the datacenter field on this {owner}")
+        if not _fits(node.node_name):
+            raise HttpError(
+                400,
+                "Node identity has an invalid name. Only lowercase alphanumeric characters, '-' and '_' are allowed",
+            )
+        nodes.append(NodeIdentity(node.node_name, node.datacenter, node.datacenter == request.agent.datacenter))
+    templates = tuple(_templated(one, request.agent.datacenter) for one in given.templated_policies)
+    return Grants(policies, tuple(services), tuple(dict.fromkeys(nodes)), tuple(dict.fromkeys(templates)))
+
+
+def _merged(services: Sequence[AclServiceIdentity]) -> Sequence[AclServiceIdentity]:
+    """Join the identities of each service. If one of them names no datacenter, the result counts in
+    all."""
+    if len(services) < 2:
+        return services
+    merged: dict[str, tuple[str, ...]] = {}
+    for one in sorted(services, key=lambda one: one.service_name):
+        known = merged.get(one.service_name, one.datacenters)
+        merged[one.service_name] = tuple(sorted({*known, *one.datacenters})) if known and one.datacenters else ()
+    return [AclServiceIdentity(name, datacenters) for name, datacenters in merged.items()]
+
+
+def _templated(given: AclTemplatedPolicy, datacenter: str) -> TemplatedPolicy:
+    template = TEMPLATES.get(given.template_name)
+    if template is None:
+        raise HttpError(400, f"no such ACL templated policy with Name {given.template_name!r}")
+    name = given.template_variables.name if given.template_variables else ""
+    if template.named and not _fits(name):
+        raise HttpError(
+            400, f"validation error with templated policy {given.template_name}: name is missing or invalid"
+        )
+    here = not given.datacenters or datacenter in given.datacenters
+    return TemplatedPolicy(given.template_name, name if template.named else "", tuple(given.datacenters), here)
+
+
+def _fits(name: str) -> bool:
+    return len(name) <= _LONGEST_IDENTITY and _IDENTITY.fullmatch(name) is not None
+
+
+async def stored_policies(request: Request) -> tuple[PolicyInfo, ...]:
+    """Return all policies but the built-in ones."""
+    return (await request.cluster.find(ListPolicies(), Policies)).policies
+
+
+async def stored_roles(request: Request) -> tuple[RoleInfo, ...]:
+    return (await request.cluster.find(ListRoles(), Roles)).roles
+
+
+async def policy_names(request: Request, links: Sequence[AclLink]) -> tuple[str, ...]:
+    if not links:
+        return ()
+    known = await stored_policies(request)
+    by_id = {one.id: one.name for one in known}
+    names = []
+    for link in links:
+        built_in = builtin(link.id or link.name)
+        if built_in is not None:
+            names.append(built_in.name)
+        elif link.id:
+            if link.id.lower() not in by_id:
+                raise HttpError(400, f'No such ACL policy with ID "{link.id}"')
+            names.append(by_id[link.id.lower()])
+        elif (policy := named(known, link.name)) is not None:
+            names.append(policy.name)
+        else:
+            raise HttpError(400, f'No such ACL policy with name "{link.name}"')
+    return tuple(dict.fromkeys(names))
+
+
+# --- what goes out ------------------------------------------------------------------------------------------------------
+
+
+def grants_document(grants: Grants, policy_ids: Iterable[str]) -> dict[str, Any]:
+    """Return the fields of `AclToken` and `AclRole` that hold these rights."""
+    return {
+        "policies": links_document(policy_ids, grants.policies),
+        "service_identities": tuple(AclServiceIdentity(one.service, one.datacenters) for one in grants.services),
+        "templated_policies": tuple(map(_template, grants.templates)),
+        "node_identities": tuple(AclNodeIdentity(one.node, one.datacenter) for one in grants.nodes),
+    }
+
+
+def _template(one: TemplatedPolicy) -> AclTemplatedPolicy:
+    variables = AclTemplateVariables(one.name) if one.name else None
+    return AclTemplatedPolicy(one.template, template_variables=variables, datacenters=one.datacenters)
+
+
+def links_document(ids: Iterable[str], names: Iterable[str]) -> tuple[AclLink, ...]:
+    return tuple(AclLink(one, name) for one, name in zip(ids, names, strict=True))
+
+
+def with_hash(document: Hashed) -> Hashed:
+    """Set the hash of the fields that people can change, by which programs notice changes."""
+    shown = msgspec.to_builtins(document)
+    content = msgspec.json.encode({name: value for name, value in shown.items() if name not in _NOT_HASHED})
+    document.hash = msgspec.to_builtins(hashlib.blake2b(content, digest_size=32).digest())
+    return document
+
+
+def time_text(nanoseconds: int) -> str:
+    """Return a time as Go writes it."""
+    seconds, rest = divmod(nanoseconds, 10**9)
+    text = (_EPOCH + timedelta(seconds=seconds)).strftime("%Y-%m-%dT%H:%M:%S")
+    return text + (f".{rest:09}".rstrip("0") if rest else "") + "Z"

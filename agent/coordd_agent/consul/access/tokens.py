@@ -1,0 +1,412 @@
+"""/v1/acl/token: the agent draws the secret of a new token, and the servers only get its hash and
+an encrypted copy (`coordd/access/sealing.py`)."""
+
+import time
+import uuid
+from collections.abc import Iterable, Sequence
+from datetime import datetime
+
+import msgspec
+
+from coordd.access.builtin import AGENT, ANONYMOUS, ANONYMOUS_ID, GLOBAL_MANAGEMENT, builtin
+from coordd.access.sealing import hash_of, seal_key, seal_secret
+from coordd.errors import ConflictError, DeniedError
+from coordd.messages.acl import AclSetToken, Grants
+from coordd.messages.acl_query import OwnToken
+from coordd.messages.command import AclDeleteToken
+from coordd.messages.durations import format_duration
+from coordd.messages.query import ListTokens, TokenInfo, Tokens
+from coordd_agent.catalog.node_ids import is_id
+from coordd_agent.consul.access.expanded import expanded, may_write_acl
+from coordd_agent.consul.access.schemas import AclLink, AclToken, GivenToken
+from coordd_agent.consul.access.secrets import HIDDEN, NOBODY, vault_of
+from coordd_agent.consul.access.shared import (
+    ACL_WRITE,
+    NOT_FOUND,
+    body,
+    grants_document,
+    grants_from,
+    links_document,
+    lookup_fault,
+    named,
+    policy_names,
+    stored_roles,
+    time_text,
+    unknown,
+    with_hash,
+)
+from coordd_agent.consul.endpoint import Answer, Endpoint, Json, Parameter, Read, Request
+from coordd_agent.consul.errors import HttpError
+from coordd_agent.httpserver.reply import ABOUT_NO_READ
+
+_MICROSECOND, MINUTE, DAY = 1000, 60 * 10**9, 24 * 3600 * 10**9
+_RESERVED = "00000000-0000-0000-0000-0000000000"
+"""The beginning of the ids of built-in tokens and policies."""
+_BY_ACCESSOR = "Failed acl token lookup by accessor: "
+
+
+# --- what goes out ------------------------------------------------------------------------------------------------------
+
+
+def token_document(one: TokenInfo, secret: str) -> AclToken:
+    details = one.details
+    grants, ids = details.grants, details.policy_ids
+    management = builtin(GLOBAL_MANAGEMENT)
+    if one.management and management is not None:
+        grants = msgspec.structs.replace(grants, policies=(management.name, *grants.policies))
+        ids = (management.id, *ids)
+    return with_hash(
+        AclToken(
+            ANONYMOUS_ID if one.accessor == ANONYMOUS else one.accessor,
+            secret,
+            one.description,
+            **grants_document(grants, ids),
+            roles=links_document(details.roles, details.role_names),
+            local=details.local,
+            auth_method=details.method,
+            expiration_time=time_text(details.expires) if details.expires else "",
+            create_time=time_text(details.created),
+            # The anonymous token is there from the beginning, and stored once somebody changes it.
+            create_index=NOBODY.create_index if one.accessor == ANONYMOUS else one.create_index,
+            modify_index=one.modify_index,
+        )
+    )
+
+
+async def _tokens(request: Request) -> Read[list[AclToken]]:
+    vault = await vault_of(request)
+
+    def wanted(one: TokenInfo) -> bool:
+        details = one.details
+        if details.method == AGENT and request.first("authmethod") != AGENT:
+            return False  # each host has such a token, and Consul's programs don't know them
+        return (
+            _any(request.first("policy").lower(), (*details.policy_ids, *_management_id(one)))
+            and _any(request.first("role").lower(), details.roles)
+            and _any(request.first("authmethod"), (details.method,))
+            and _any(request.first("servicename"), (service.service for service in details.grants.services))
+        )
+
+    def show(found: Tokens) -> Json:
+        return [token_document(one, vault.secret_of(one)) for one in _with_anonymous(found) if wanted(one)]
+
+    return Read(ListTokens(), show)
+
+
+def _any(value: str, having: Iterable[str]) -> bool:
+    return not value or value in having
+
+
+def _management_id(one: TokenInfo) -> tuple[str, ...]:
+    found = builtin(GLOBAL_MANAGEMENT)
+    return (found.id,) if one.management and found is not None else ()
+
+
+def _with_anonymous(found: Tokens) -> tuple[TokenInfo, ...]:
+    """Add the anonymous token, which always exists. It is only stored once somebody has changed it."""
+    if any(one.accessor == ANONYMOUS for one in found.tokens):
+        return found.tokens
+    return (NOBODY, *found.tokens)
+
+
+async def _token(request: Request) -> Read[AclToken]:
+    accessor = await _accessor(request)
+    vault = await vault_of(request)
+    more: dict[str, Json] = {}
+    if request.has("expanded") and (wanted := await _found(request, accessor)) is not None:
+        more = await expanded(request, wanted)
+
+    def show(found: Tokens) -> Json:
+        tokens = _with_anonymous(found) if accessor == ANONYMOUS else found.tokens
+        if not tokens:
+            return unknown()
+        return more | msgspec.to_builtins(token_document(tokens[0], vault.secret_of(tokens[0])))
+
+    return Read(ListTokens(accessor), show)
+
+
+async def _accessor(request: Request, complaint: str = "") -> str:
+    """Return the accessor id in the path as it is stored, whatever its case. Raises: HttpError,
+    whose text begins with `complaint`."""
+    accessor = request.arguments["accessor"]
+    if not accessor:
+        raise HttpError(400, "Bad request: Missing token ID")
+    if accessor.lower() == ANONYMOUS_ID:
+        return ANONYMOUS
+    if fault := lookup_fault("token", accessor):
+        raise HttpError(400, complaint + fault, read=True)
+    return await _spelled(request, accessor) or accessor
+
+
+async def _spelled(request: Request, accessor: str) -> str | None:
+    """Return an accessor id as it is stored, or None if the caller may not know of it."""
+    try:
+        if await _found(request, accessor) is not None:
+            return accessor
+        tokens = (await request.cluster.find(ListTokens(), Tokens)).tokens
+    except DeniedError:
+        return None
+    return next((one.accessor for one in tokens if one.accessor.lower() == accessor.lower()), None)
+
+
+async def _self(request: Request) -> Read[AclToken] | Answer:
+    try:
+        known = bool(request.token and await request.cluster.read(OwnToken()))
+    except DeniedError:
+        known = False
+    if not known:
+        # In Consul only this read asks the leader about the token; others refuse it before. So a leader is known here.
+        about = ABOUT_NO_READ | {"X-Consul-KnownLeader": "true"}
+        return Answer(NOT_FOUND.encode(), 403, "text/plain; charset=utf-8", headers=about)
+
+    def show(found: Tokens) -> Json:
+        own = found.tokens[0] if found.tokens else NOBODY
+        return token_document(own, ANONYMOUS if own.accessor == ANONYMOUS else request.token)
+
+    return Read(OwnToken(), show)
+
+
+# --- what comes in ------------------------------------------------------------------------------------------------------
+
+
+async def _create(request: Request) -> Answer[AclToken]:
+    given = body(request, GivenToken, "Token")
+    ids = {"AccessorID": given.accessor_id, "SecretID": given.secret_id}
+    if given.accessor_id and (fault := lookup_fault("token", given.accessor_id)):
+        raise HttpError(400, _BY_ACCESSOR + fault)
+    if given.secret_id and not is_id(given.secret_id):
+        raise HttpError(400, "Invalid Token: SecretID is not a valid UUID")
+    for name, value in ids.items():
+        if value and await _is_used(request, value):
+            raise HttpError(400, f"Invalid Token: {name} is already in use")
+        if value.startswith(_RESERVED):
+            raise HttpError(400, f'Invalid Token: UUIDs with the prefix "{_RESERVED}" are reserved')
+    accessor, secret = given.accessor_id or str(uuid.uuid4()), given.secret_id or str(uuid.uuid4())
+    if given.auth_method:
+        raise HttpError(400, "AuthMethod field is disallowed outside of Login")
+    expires = _expiry(given)
+    _refuse_datacenters(given)
+    grants, roles = await _rights(request, given)
+    command = AclSetToken(
+        accessor, hash_of(secret), given.description, grants=grants, roles=roles, local=given.local, expires=expires
+    )
+    try:
+        return await _add(request, secret, command)
+    except ConflictError as error:
+        raise HttpError(400, "Invalid Token: SecretID is already in use") from error
+
+
+async def _is_used(request: Request, value: str) -> bool:
+    """Return whether this is an accessor id or a secret. An accessor id, which many may see, must
+    never be the secret of another token."""
+    if value == ANONYMOUS_ID or await _spelled(request, value) is not None:
+        return True
+    try:
+        await request.cluster.read_as(value, OwnToken())
+    except DeniedError:
+        return False
+    return True
+
+
+async def _add(request: Request, secret: str, command: AclSetToken) -> Answer:
+    """Create a token. The command gets an encrypted copy of its secret, if the caller may do that."""
+    vault = await vault_of(request)
+    if vault.key:
+        sealed = seal_secret(vault.key, command.accessor, secret)
+        key = seal_key(vault.key, secret) if await may_write_acl(request, command.grants, command.roles) else ""
+        command = msgspec.structs.replace(command, sealed=sealed, key=key)
+    await request.cluster.write(command)
+    return Answer(token_document(await _need(request, command.accessor), secret))
+
+
+async def _change(request: Request) -> Answer[AclToken]:
+    given = body(request, GivenToken, "Token")
+    if given.accessor_id and given.accessor_id.lower() != request.arguments["accessor"].lower():
+        raise HttpError(400, "Bad request: Token Accessor ID in URL and payload do not match")
+    if not request.arguments["accessor"]:
+        return await _create(request)
+    accessor = await _accessor(request, _BY_ACCESSOR)
+    old = await _found(request, accessor)
+    if old is None and accessor != ANONYMOUS:
+        raise HttpError(404, f'Cannot find token "{accessor}"')
+    old = old or NOBODY
+    vault = await vault_of(request)
+    secret = vault.secret_of(old)
+    if given.secret_id not in ("", HIDDEN, secret):
+        raise HttpError(400, "Changing a tokens SecretID is not permitted")
+    _refuse_changes(given, old, request.arguments["accessor"])
+    _refuse_datacenters(given)
+    grants, roles = await _rights(request, given)
+    key = ""
+    # The anonymous token's secret is known to everybody: the key would lie open in the state.
+    if vault.key and secret not in (HIDDEN, ANONYMOUS) and await may_write_acl(request, grants, roles):
+        key = seal_key(vault.key, secret)
+    command = AclSetToken(
+        accessor,
+        b"",
+        given.description,
+        grants=grants,
+        roles=roles,
+        local=old.details.local,
+        expires=old.details.expires,
+        method=old.details.method,
+        key=key,
+    )
+    await request.cluster.write(command)
+    return Answer(token_document(await _need(request, accessor), secret))
+
+
+def _refuse_changes(given: GivenToken, old: TokenInfo, accessor: str) -> None:
+    """Refuse to change locality, auth method and expiration time. Raises: HttpError."""
+    expires = old.details.expires
+    if given.local != old.details.local:
+        raise HttpError(500, f"cannot toggle local mode of {accessor}")
+    if given.auth_method not in ("", old.details.method):
+        raise HttpError(500, f"Cannot change AuthMethod of {accessor}")
+    # The decoder rounds to microseconds.
+    moved = given.expiration_time is not None and abs(_nanoseconds(given.expiration_time) - expires) >= _MICROSECOND
+    if given.expiration_ttl or moved:
+        raise HttpError(500, f"Cannot change expiration time of {accessor}")
+
+
+async def _clone(request: Request) -> Answer[AclToken]:
+    given = body(request, GivenToken, "Token")
+    accessor = await _accessor(request)
+    old = await _found(request, accessor)
+    if old is None:
+        raise HttpError(403, NOT_FOUND)
+    if old.details.method:
+        raise HttpError(400, "Cannot clone a token created from an auth method")
+    grants = old.details.grants
+    if old.management:
+        grants = msgspec.structs.replace(grants, policies=(GLOBAL_MANAGEMENT, *grants.policies))
+    accessor, secret = str(uuid.uuid4()), str(uuid.uuid4())
+    command = AclSetToken(
+        accessor,
+        hash_of(secret),
+        given.description or old.description,
+        grants=grants,
+        roles=old.details.roles,
+        local=old.details.local,
+        expires=old.details.expires,
+    )
+    return await _add(request, secret, command)
+
+
+async def _delete(request: Request) -> Answer[bool]:
+    if request.arguments["accessor"] and not is_id(request.arguments["accessor"]):
+        raise HttpError(400, "Accessor ID is missing or an invalid UUID")
+    accessor = await _accessor(request)
+    if accessor == ANONYMOUS:
+        raise HttpError(400, "Delete operation not permitted on the anonymous token")
+    own = await request.cluster.find(OwnToken(), Tokens)
+    if any(one.accessor == accessor for one in own.tokens):
+        raise HttpError(400, "Deletion of the request's authorization token is not permitted")
+    await request.cluster.write(AclDeleteToken(accessor))
+    return Answer(True)
+
+
+async def _found(request: Request, accessor: str) -> TokenInfo | None:
+    return next(iter((await request.cluster.find(ListTokens(accessor), Tokens)).tokens), None)
+
+
+async def _need(request: Request, accessor: str) -> TokenInfo:
+    """Return a token that was just written. Raises: HttpError if it has been deleted since."""
+    found = await _found(request, accessor)
+    if found is None:
+        raise HttpError(403, NOT_FOUND)
+    return found
+
+
+async def _rights(request: Request, given: GivenToken) -> tuple[Grants, tuple[str, ...]]:
+    """Raises: HttpError. As in Consul, wrong links are reported before wrong identities."""
+    policies = await policy_names(request, given.policies)
+    roles = await _role_ids(request, given.roles)
+    return grants_from(request, given, "token", policies), roles
+
+
+async def _role_ids(request: Request, links: Sequence[AclLink]) -> tuple[str, ...]:
+    if not links:
+        return ()
+    known = await stored_roles(request)
+    ids = {one.id for one in known}
+    wanted = []
+    for link in links:
+        if link.id and link.id.lower() not in ids:
+            raise HttpError(400, f'No such ACL role with ID "{link.id}"')
+        role = None if link.id else named(known, link.name)
+        if not link.id and role is None:
+            raise HttpError(400, f'No such ACL role with name "{link.name}"')
+        wanted.append(role.id if role is not None else link.id.lower())
+    return tuple(dict.fromkeys(wanted))
+
+
+def _expiry(given: GivenToken) -> int:
+    """Return when the token expires, in nanoseconds since 1970, or 0 for never. Raises: HttpError."""
+    if given.expiration_ttl < 0:
+        raise HttpError(500, f"Token Expiration TTL '{format_duration(given.expiration_ttl)}' should be > 0")
+    if given.expiration_ttl and given.expiration_time is not None:
+        raise HttpError(500, "Token Expiration TTL and Expiration Time cannot both be set")
+    now = time.time_ns()
+    if given.expiration_time is not None:
+        expires = _nanoseconds(given.expiration_time)
+    elif given.expiration_ttl:
+        expires = now + given.expiration_ttl
+    else:
+        return 0
+    left = given.expiration_ttl or expires - now
+    if left < 0:
+        raise HttpError(400, "ExpirationTime cannot be before CreateTime")
+    for limit, wrong, what in ((MINUTE, left < MINUTE, "less"), (DAY, left > DAY, "more")):
+        if wrong:
+            raise HttpError(
+                400,
+                f"ExpirationTime cannot be {what} than {format_duration(limit)} in the future (was {format_duration(left)})",
+            )
+    return expires
+
+
+def _nanoseconds(at: datetime) -> int:
+    return int(at.timestamp()) * 10**9 + at.microsecond * 1000
+
+
+def _refuse_datacenters(given: GivenToken) -> None:
+    for service in given.service_identities if given.local else ():
+        if service.datacenters:
+            name = service.service_name
+            raise HttpError(500, f'Service identity "{name}" cannot specify a list of datacenters on a local token')
+
+
+ENDPOINTS = (
+    Endpoint(
+        "GET",
+        "/v1/acl/tokens",
+        _tokens,
+        "All tokens; their secrets for those who may write ACLs",
+        parameters=(
+            Parameter("policy", "Those with this policy's id"),
+            Parameter("role", "Those with this role's id"),
+            Parameter("authmethod", "Those made by this auth method"),
+            Parameter("servicename", "Those with an identity for this service"),
+        ),
+    ),
+    Endpoint("PUT", "/v1/acl/token", _create, "Create a token", ACL_WRITE, takes=GivenToken),
+    Endpoint("GET", "/v1/acl/token/self", _self, "The token that asks"),
+    Endpoint(
+        "GET",
+        "/v1/acl/token/{accessor}",
+        _token,
+        "One token",
+        parameters=(Parameter("expanded", "With all policies and roles that it has its rights from", "boolean"),),
+    ),
+    Endpoint("PUT", "/v1/acl/token/{accessor}", _change, "Change a token", ACL_WRITE, takes=GivenToken),
+    Endpoint("DELETE", "/v1/acl/token/{accessor}", _delete, "Delete a token", ACL_WRITE),
+    Endpoint(
+        "PUT",
+        "/v1/acl/token/{accessor}/clone",
+        _clone,
+        "Create a token that may do the same",
+        ACL_WRITE,
+        takes=GivenToken,
+    ),
+)

@@ -1,0 +1,429 @@
+"""Answers HTTP requests: finds the endpoint, calls it and turns its outcome into a reply.
+
+The way of a request:
+
+1. `answer` refuses what comes from pages of other sites, over a surplus connection or too
+  often. Only a management token helps against the last two.
+2. If the same read was asked within the last second, its `Plan` answers at once (`plans.py`).
+3. `_route` finds the endpoint in the table of `routes.py`. A path such as `/v1//kv/a` is
+  redirected to the clean one.
+4. `_run` checks the general parameters, the datacenter and the token's rights, and calls the
+  endpoint's function.
+5. `_write` sends the command that the function returned, and `_planned` a simple query. `_finish`
+  ends the others. The result becomes a reply with Consul's headers.
+
+There is no web framework, because the table of endpoints is all the routing that is needed.
+"""
+
+import dataclasses
+import html
+import re
+from collections.abc import Awaitable, Callable, Hashable, Mapping
+from functools import partial
+
+import msgspec
+
+from coordd.access.authorizer import Authorizer
+from coordd.client import request_types
+from coordd.errors import BusyError, CoorddError, NoPathError, invariant
+from coordd.messages.client import Read as ReadBody
+from coordd.messages.client import ReadResult, ReplyBody
+from coordd_agent.consul import filtering, tenancy
+from coordd_agent.consul.caller import Caller
+from coordd_agent.consul.endpoint import Answer, Endpoint, Json, Outcome, Read, Request, Write
+from coordd_agent.consul.errors import HttpError, from_request_error
+from coordd_agent.consul.parameters import parse_query, read_options
+from coordd_agent.consul.routes import Route, Routes, answer_to_absent
+from coordd_agent.consul.services.plans import Plan, Plans
+from coordd_agent.future import Later
+from coordd_agent.httpserver import reply
+from coordd_agent.httpserver.cross_origin import Browsers
+from coordd_agent.httpserver.paths import clean, decode, is_unclean
+from coordd_agent.httpserver.rate_limit import Rates, other_host
+from coordd_agent.httpserver.reply import Promised, Reply, settled
+from coordd_agent.httpserver.request import Incoming
+from coordd_agent.internal_errors import FAULTS
+from coordd_agent.requests.agent_info import AboutAgent
+from coordd_agent.requests.datacenters import Datacenter, Datacenters
+from coordd_agent.requests.dispatch import Requests
+
+BODY_OF_NOTHING = 64 * 1024
+"""Limit in bytes for a body that no endpoint wants."""
+_GZIP = re.compile(r"\bgzip\b(?!\s*;\s*q=0(\.0*)?\s*(,|$))", re.IGNORECASE)
+"""Finds `gzip` in `Accept-Encoding`, unless `q=0` rules it out."""
+_TOO_OFTEN = "rate limit exceeded, try again later or against a different server"
+_ABOUT_TOKENS = ("/v1/acl/", "/v1/agent/token/")
+"""Beginnings of paths that are refused without access control: there is nothing to show."""
+_FAULTS_WITHOUT_INDEX = tuple(
+    f"/v1/{one}"
+    for one in (
+        "event/",
+        "health/connect/",
+        "health/ingress/",
+        "health/service/",
+        "kv/",
+        "operator/autopilot/",
+        "operator/raft/",
+        "snapshot",
+        "status/",
+    )
+)
+"""Beginnings of paths whose failed reads lack the headers of a read, as in Consul."""
+
+
+class Application:
+    def __init__(
+        self,
+        agent: AboutAgent,
+        requests: Requests,
+        authorizer: Callable[[str], Awaitable[Authorizer]],
+        proves_management: Callable[[str], Awaitable[bool]],
+        routes: Routes,
+        default_token: Callable[[], str] = lambda: "",
+        browsers: Browsers | None = None,
+        rates: Rates | None = None,
+        datacenters: Datacenters | None = None,
+    ) -> None:
+        """`authorizer` returns what a token may do, and raises DeniedError for an unknown one.
+        `default_token` returns the token for requests without one."""
+        self._agent = agent
+        self._requests = requests
+        self._authorizer = authorizer
+        self._proves_management = proves_management
+        self._routes = routes
+        self._default_token = default_token
+        self._browsers = browsers or Browsers(())
+        self._rates = rates or Rates(0, lambda token: False)
+        self._datacenters = datacenters
+        self._plans = Plans()
+        self._yes_or_no: dict[tuple[bool, str], Reply] = {}
+        """The replies `true` and `false`, which most writes get, by value and default ACL policy."""
+
+    def answer(self, incoming: Incoming) -> Promised:
+        if fault := self._browsers.fault(incoming.headers):
+            return reply.plain(403, fault)
+        if incoming.crowded is not None:
+            return self._only_management(incoming, incoming.crowded)
+        if self._rates.per_second:
+            token = incoming.token or self._default_token()
+            if not self._rates.allow(token, other_host(incoming.address)):
+                return self._only_management(incoming, reply.plain(429, _TOO_OFTEN))
+        return self._admitted(incoming)
+
+    async def _only_management(self, incoming: Incoming, refusal: Reply) -> Reply:
+        """Answer the request if it has a management token, and return the refusal otherwise."""
+        if self._agent.acl_enabled and await self._proves_management(incoming.token):
+            return await settled(self._admitted(incoming))
+        incoming.keep_alive = incoming.keep_alive and incoming.crowded is None
+        return refusal
+
+    def _admitted(self, incoming: Incoming) -> Promised:
+        if incoming.method == "GET" and (plan := self._plans.get(self._key(incoming))) is not None:
+            try:
+                return plan.answer()
+            except BusyError:
+                pass  # `_run` words the refusal
+        return self._route(incoming)
+
+    def _key(self, incoming: Incoming) -> Hashable:
+        """Return all that the reply to a read depends on, besides the cluster's state."""
+        given = incoming.headers.get
+        token = given("x-consul-token") or given("authorization") or self._default_token()
+        about = (
+            given("accept-encoding"),
+            given("cache-control"),
+            given("x-consul-namespace"),
+            given("x-consul-partition"),
+        )
+        return incoming.path, incoming.query, token, *about
+
+    def _place(self, incoming: Incoming) -> tuple[str, Route | None]:
+        if incoming.place is None:
+            path = decode(incoming.path)
+            incoming.place = path, self._routes.find(path)
+        place: tuple[str, Route | None] = incoming.place
+        return place
+
+    def _route(self, incoming: Incoming) -> Promised:
+        try:
+            path, route = self._place(incoming)
+        except HttpError as error:
+            return reply.of_error(error)
+        moved = _moved(incoming) if is_unclean(incoming.path) else None
+        if moved is not None and (route is None or not route.takes_unclean(incoming.method)):
+            return reply.of_answer(moved, {})
+        if route is None:
+            if self._routes.has_below(path):
+                return reply.of_answer(_moved(incoming, b"/"), {})
+            return reply.plain(*answer_to_absent(path))
+        try:
+            parameters = parse_query(incoming.query) if incoming.query else {}
+        except HttpError as error:
+            return self._shared(reply.of_error(error))
+        endpoint = route.methods.get(incoming.method)
+        if endpoint is not None:
+            run = partial(self._run, endpoint, route.arguments(endpoint), path, parameters, incoming, moved)
+            there = self._elsewhere(endpoint, parameters)
+            return self._run_there(there, endpoint, run) if there else run()
+        if incoming.method == "OPTIONS":
+            return self._shared(reply.of_answer(route.options or Answer(), {"Allow": route.allow}))
+        answer = reply.of_error(HttpError(405, f"method {incoming.method} not allowed"))
+        answer.headers["Allow"] = route.allow if route.options is None else route.allow.removeprefix("OPTIONS,")
+        return self._shared(answer)
+
+    def body_limit(self, incoming: Incoming) -> int:
+        endpoint = self._endpoint(incoming)
+        return endpoint.body_limit if endpoint else BODY_OF_NOTHING
+
+    def refuse_body(self, incoming: Incoming, size: int) -> Reply:
+        """`size` is what has come or was announced."""
+        endpoint = self._endpoint(incoming)
+        hint = f" See {endpoint.limit_help}." if endpoint and endpoint.limit_help else ""
+        limit = self.body_limit(incoming)
+        return self._shared(reply.plain(413, f"Request body({size} bytes) too large, max size: {limit} bytes.{hint}"))
+
+    def _endpoint(self, incoming: Incoming) -> Endpoint | None:
+        try:
+            _, route = self._place(incoming)
+        except HttpError:
+            return None
+        return route.methods.get(incoming.method) if route else None
+
+    def _shared(self, answer: Reply) -> Reply:
+        answer.headers["Vary"] = "Accept-Encoding"
+        answer.headers["X-Consul-Default-ACL-Policy"] = self._agent.default_policy
+        return answer
+
+    def _run(
+        self,
+        endpoint: Endpoint,
+        arguments: dict[str, str],
+        path: str,
+        parameters: dict[str, list[str]],
+        incoming: Incoming,
+        moved: Answer | None,
+        there: Datacenter | None = None,
+    ) -> Promised:
+        """Check the request, and call the endpoint's function. If that returns a `Write` or a
+        simple `Read` at once, the answer needs no task of its own."""
+        try:
+            headers = incoming.headers
+            agent = self._agent
+            caller = Caller(self._requests, incoming.token, self._authorizer, self._default_token())
+            if there is not None:
+                agent, caller = agent.seen_in(there), caller.at(there)
+            if endpoint.reads:
+                caller.options = read_options(parameters, headers.get("cache-control", ""))
+            whose = caller.token, caller, agent
+            request = Request(endpoint.method, path, arguments, parameters, headers, incoming.body, *whose, moved)
+            if parameters or "x-consul-namespace" in headers or "x-consul-partition" in headers:
+                tenancy.check_request(endpoint.path, parameters, headers)
+            if endpoint.path.startswith(_ABOUT_TOKENS) and not agent.acl_enabled:
+                raise HttpError(401, "ACL support disabled")
+            if endpoint.access.resource:
+                return self._finish(endpoint, _run_if_allowed(endpoint, request), request, incoming)
+            outcome = endpoint.run(request)
+            if isinstance(outcome, Write):
+                return self._write(endpoint, outcome, request)
+            if isinstance(outcome, Read) and "filter" not in parameters and _is_simple(outcome, caller):
+                return self._planned(endpoint, outcome, request, incoming)
+            return self._finish(endpoint, outcome, request, incoming)
+        except Exception as error:
+            return self._shared(_fault(endpoint, error))
+
+    def _elsewhere(self, endpoint: Endpoint, parameters: Mapping[str, list[str]]) -> str:
+        """Return the other datacenter for which a request is meant, or ""."""
+        named = parameters.get("datacenter") or parameters.get("dc")
+        if not named or named[0] == self._agent.datacenter or not endpoint.goes_elsewhere:
+            return ""
+        return named[0]
+
+    async def _run_there(self, name: str, endpoint: Endpoint, run: Callable[[Datacenter], Promised]) -> Reply:
+        """Answer a request that another datacenter is asked. `run` is `_run` with all but that."""
+        try:
+            if self._datacenters is None:
+                raise NoPathError("there is no other datacenter")
+            there = await self._datacenters.find(name)
+        except Exception as error:
+            return self._shared(_fault(endpoint, error))
+        return await settled(run(there))
+
+    async def _finish(
+        self, endpoint: Endpoint, outcome: Outcome | Awaitable[Outcome], request: Request, incoming: Incoming
+    ) -> Reply:
+        try:
+            if not isinstance(outcome, Outcome):
+                outcome = await outcome
+            if isinstance(outcome, Write):
+                return await settled(self._write(endpoint, outcome, request))
+            if isinstance(outcome, Read):
+                return await self._read(endpoint, outcome, request, incoming)
+            unjudged = endpoint.access.by == "cluster" and not request.cluster.judged and outcome.status < 400
+            invariant(not unjudged, "an endpoint has asked nobody what the caller may do", path=endpoint.path)
+            if outcome.filter:
+                fitting = await filtering.of_request(outcome.filter, request, self._plans.aside)
+                slow = filtering.is_slow(request)
+                body = await self._plans.aside.run(fitting, outcome.body) if slow else fitting(outcome.body)
+                outcome = msgspec.structs.replace(outcome, body=body)
+            return self._shared(_packed(outcome, {}, request))
+        except Exception as error:
+            return self._shared(_fault(endpoint, error))
+
+    def _write(self, endpoint: Endpoint, outcome: Write, request: Request) -> Later[Reply]:
+        """Send the command, and return its reply. Raises: CoorddError if the command can't be sent."""
+        later: Later[Reply] = Later()
+
+        def answered(done: ReplyBody | CoorddError) -> None:
+            try:
+                if isinstance(done, CoorddError):
+                    raise done.with_traceback(None)
+                answer = self._told(outcome.show(request_types.written(done)), request)
+            except Exception as error:
+                answer = self._shared(_fault(endpoint, error))
+            finally:
+                del done  # an exception refers to this frame: without `del` both would stay in memory
+            later.come(answer)
+
+        request.cluster.post(outcome.command, answered)
+        return later
+
+    def _told(self, shown: Json | Answer, request: Request) -> Reply:
+        if not isinstance(shown, bool):
+            return self._shared(_packed(shown if isinstance(shown, Answer) else Answer(shown), {}, request))
+        key = shown, self._agent.default_policy
+        if key not in self._yes_or_no:
+            self._yes_or_no[key] = self._shared(_packed(Answer(shown), {}, request))
+        return self._yes_or_no[key]
+
+    async def _read(self, endpoint: Endpoint, outcome: Read, request: Request, incoming: Incoming) -> Reply:
+        """Answer a read that waits, may come from the cache, or has a filter."""
+        caller = request.cluster
+        simple, slow = _is_simple(outcome, caller), filtering.is_slow(request)
+        judged, options = caller.judged, caller.options
+        try:
+            keep = await filtering.of_request(outcome.filter, request, self._plans.aside) if outcome.filter else None
+            if simple and not slow:
+                return await settled(self._planned(endpoint, outcome, request, incoming, keep))
+            outcome, found = await _read_with_inputs(endpoint, outcome, request)
+            show = partial(_shown_or_fault, endpoint, outcome, request, keep)
+            if slow:
+                about = (_woken_key(request), *caller.about_cache.items())
+                return self._shared(await self._plans.written_aside(about, found, show))
+            if options.index and not options.cached and not judged:
+                return self._shared(self._plans.written(_woken_key(request), found, show))
+            return self._shared(show(found))
+        except Exception as error:
+            return self._shared(_fault(endpoint, error, reading=True))
+
+    def _planned(
+        self,
+        endpoint: Endpoint,
+        outcome: Read,
+        request: Request,
+        incoming: Incoming,
+        keep: Callable[[Json], Json] | None = None,
+    ) -> Promised:
+        caller = request.cluster
+        body = ReadBody(outcome.query, caller.options.consistency, caller.options.max_stale_ms)
+
+        def show(found: ReadResult | CoorddError) -> Reply:
+            return self._shared(_shown_or_fault(endpoint, outcome, request, keep, found))
+
+        plan = Plan(caller.requests, body, caller.token, show)
+        self._plans.put(self._key(incoming), plan)
+        return plan.answer()
+
+
+def _moved(incoming: Incoming, end: bytes = b"") -> Answer:
+    """Return a redirect to the path without empty, `.` and `..` parts, with `end` behind it."""
+    location = clean(incoming.path.decode("latin-1")) + end.decode()
+    if incoming.query:
+        location += "?" + incoming.query.decode("latin-1")
+    if incoming.method not in ("GET", "HEAD"):
+        # Consul sends a 301, after which most clients repeat the request without its body.
+        return Answer(status=307, content_type="", headers={"Location": location})
+    body = f'<a href="{html.escape(location)}">Moved Permanently</a>.\n\n'.encode()
+    return Answer(body, 301, "text/html; charset=utf-8", {"Location": location})
+
+
+def _woken_key(request: Request) -> Hashable:
+    """Return all that the reply to a blocking read depends on besides the result: not `index` and `wait`."""
+    parameters = tuple((name, *values) for name, values in request.parameters.items() if name not in ("index", "wait"))
+    return request.path, parameters, request.token, request.headers.get("accept-encoding")
+
+
+def _is_simple(outcome: Read, caller: Caller) -> bool:
+    """Return whether a read neither waits nor comes from the cache, and depends on its query alone.
+    Options that the endpoint does not take are dropped first."""
+    options = caller.options
+    if (options.index and not outcome.waits) or (options.cached and outcome.fresh):
+        index, cached = options.index * outcome.waits, options.cached and not outcome.fresh
+        options = caller.options = dataclasses.replace(options, index=index, cached=cached)
+    return not (caller.judged or options.index or options.cached)
+
+
+def _shown_or_fault(
+    endpoint: Endpoint,
+    outcome: Read,
+    request: Request,
+    keep: Callable[[Json], Json] | None,
+    found: ReadResult | CoorddError,
+) -> Reply:
+    options = request.cluster.options
+    try:
+        if isinstance(found, CoorddError):
+            raise found.with_traceback(None)
+        about = {**reply.about_read(found, options.consistency, request.token), **request.cluster.about_cache}
+        if not outcome.waits:
+            about[reply.INDEX] = "1"
+        if outcome.streamed and (options.index or options.cached):
+            about["X-Consul-Query-Backend"] = "streaming"
+        shown = outcome.show(found.value)
+        if isinstance(shown, Answer):
+            return _packed(shown, about if shown.tells_read else {}, request)
+        return _packed(Answer(shown if keep is None else keep(shown)), about, request)
+    except Exception as error:
+        return _fault(endpoint, error, reading=True)
+
+
+async def _run_if_allowed(endpoint: Endpoint, request: Request) -> Outcome:
+    """Raises: DeniedError if the token lacks the right that `Endpoint.access` names."""
+    endpoint.access.demand(await request.cluster.authorizer(), request)
+    return await _outcome(endpoint, request)
+
+
+async def _outcome(endpoint: Endpoint, request: Request) -> Outcome:
+    outcome = endpoint.run(request)
+    return outcome if isinstance(outcome, Outcome) else await outcome
+
+
+async def _read_with_inputs(endpoint: Endpoint, outcome: Read, request: Request) -> tuple[Read, ReadResult]:
+    """Run a read. If the endpoint's function has read other queries, call it again, so that no part of
+    the response is older than its index."""
+    caller = request.cluster
+    repeats = outcome.waits and bool(caller.inputs if caller.options.index else caller.indexed_inputs)
+    result = await caller.read_as_asked(outcome.query)
+    if not repeats or not isinstance(again := await _outcome(endpoint, request), Read):
+        return outcome, result
+    if again.query != outcome.query:
+        result = msgspec.structs.replace(await caller.read(again.query), index=result.index)
+    return again, result
+
+
+def _packed(answer: Answer, about: Mapping[str, str], request: Request) -> Reply:
+    takes_gzip = bool(_GZIP.search(request.headers.get("accept-encoding", "")))
+    return reply.of_answer(answer, about, pretty=request.has("pretty"), gzip=takes_gzip)
+
+
+def _fault(endpoint: Endpoint, error: Exception, *, reading: bool = False) -> Reply:
+    """Return the reply to an error. `reading` says that the error came up during a read of the
+    cluster or after it. Then the reply may have the headers of a read."""
+    if isinstance(error, CoorddError):
+        reading = reading or endpoint.access.by == "cluster"
+        error = from_request_error(error)
+    if isinstance(error, HttpError):
+        told = endpoint.method == "GET" and (
+            reading and not endpoint.path.startswith(_FAULTS_WITHOUT_INDEX) if error.read is None else error.read
+        )
+        return reply.of_error(error, reply.ABOUT_NO_READ if told else {})
+    return reply.of_error(HttpError(500, FAULTS.answer(error).text))

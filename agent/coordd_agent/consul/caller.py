@@ -1,0 +1,186 @@
+"""Asks the cluster for an HTTP request, with the token, consistency and time limit of that request."""
+
+import asyncio
+import random
+import time
+from collections.abc import Awaitable, Callable, Iterable
+from typing import TypeVar
+
+import msgspec
+
+from coordd.access.authorizer import Authorizer
+from coordd.client import request_types
+from coordd.errors import CoorddError
+from coordd.messages.client import Read, ReadResult, ReplyBody
+from coordd.messages.command import Command, Done, LockGrant
+from coordd.messages.query import ListCoordinates, Query
+from coordd.types import Index
+from coordd_agent.cluster.client import understood
+from coordd_agent.consul.parameters import DEFAULT_READ, ReadOptions
+from coordd_agent.requests.datacenters import Datacenter
+from coordd_agent.requests.dispatch import AnyBody, Requests, time_left
+
+T = TypeVar("T")
+
+REQUEST_S = 10.0
+"""Time limit of a request that does not wait for a change."""
+JITTER = 1 / 16
+"""A blocking read may take longer than `wait` by up to this share, at random. Otherwise clients
+that began together would also come back together."""
+
+
+class Caller:
+    """The client of one HTTP request: `request.cluster`. Its methods raise RequestError."""
+
+    __slots__ = (
+        "_authorizer",
+        "_deadline",
+        "_wait_until",
+        "about_cache",
+        "inputs",
+        "judged",
+        "options",
+        "requests",
+        "shown",
+        "token",
+    )
+
+    def __init__(
+        self,
+        requests: Requests,
+        shown: str,
+        authorizer: Callable[[str], Awaitable[Authorizer]],
+        default: str = "",
+    ) -> None:
+        """`shown` is the token in the request, or "". Then it counts as `default`."""
+        self.shown = shown
+        self.token = shown or default
+        self.judged = False
+        """Whether servers or the agent have been asked what the token may do."""
+        self.inputs: dict[Query, Index] = {}
+        """The queries that this request has read so far, with the index of each result."""
+        self.options: ReadOptions = DEFAULT_READ
+        self.about_cache: dict[str, str] = {}
+        """Headers that say whether the answer came from the agent's cache."""
+        self.requests = requests
+        self._authorizer = authorizer
+        self._deadline = time.monotonic() + REQUEST_S
+        self._wait_until = 0.0
+
+    @property
+    def indexed_inputs(self) -> dict[Query, Index]:
+        """The inputs without coordinates, which only sort and change all the time. Consul ignores them too."""
+        return {query: index for query, index in self.inputs.items() if not isinstance(query, ListCoordinates)}
+
+    def at(self, there: Datacenter) -> "Caller":
+        """Return the client for another datacenter, where the agent's default token means nothing."""
+        self.judged = True  # the other datacenter does that
+        caller = Caller(there.requests, self.shown, there.authorizers.of)
+        caller.options = self.options
+        return caller
+
+    async def read(self, query: Query) -> ReadResult:
+        """Return the result of a query at once, even if the request has an `index` to wait for."""
+        result = await self.ask(Read(query, self.options.consistency, self.options.max_stale_ms), ReadResult)
+        self.inputs[query] = result.index
+        return result
+
+    async def find(self, query: Query, kind: type[T]) -> T:
+        """Read at once, and return the value of the result, which must be of this kind."""
+        return request_types.expect((await self.read(query)).value, kind)
+
+    async def ask(self, body: AnyBody, kind: type[T], server: str = "") -> T:
+        """Send a request as `request` does, and return the answer, which must be of this kind."""
+        return request_types.expect(await self.request(body, server), kind)
+
+    async def read_as_asked(self, query: Query) -> ReadResult:
+        """Return the result of a query: after a change if the request has an `index`, or from the
+        cache if it has `cached`.
+
+        The index also covers the earlier reads of this request, and a change to any of them ends the
+        wait. So the caller must repeat those reads afterwards.
+        """
+        options = self.options
+        if options.cached and not options.index:
+            return await self._read_cached(query)
+        inputs = self.indexed_inputs
+        if not inputs.keys() - {query}:
+            return await (self.read_behind(query, options.index) if options.index else self.read(query))
+        index = max(inputs.values())
+        if index <= options.index:
+            index = max(index, (await self.first_change({query, *inputs})).index)
+        result = await self.read(query)
+        return msgspec.structs.replace(result, index=max(index, result.index))
+
+    async def first_change(self, queries: Iterable[Query]) -> ReadResult:
+        """Return the result of the first query to pass the request's `index`, or of any when `wait` is over."""
+        reads = [asyncio.ensure_future(self.read_behind(query, self.options.index)) for query in queries]
+        try:
+            done, _ = await asyncio.wait(reads, return_when=asyncio.FIRST_COMPLETED)
+            return max((one.result() for one in done), key=lambda result: result.index)
+        finally:
+            for one in reads:
+                one.cancel()
+            await asyncio.gather(*reads, return_exceptions=True)
+
+    async def read_behind(self, query: Query, index: int) -> ReadResult:
+        """Return the result after the next change behind this index, or when `wait` is over."""
+        self.judged = True
+        options = self.options
+        if not self._wait_until:
+            spread = 1 + random.random() * JITTER  # noqa: S311  spreads load, guards nothing
+            self._wait_until = time.monotonic() + options.wait_s * spread
+        wait_s = max(0.0, self._wait_until - time.monotonic())
+        body = Read(query, options.consistency, options.max_stale_ms, index, int(wait_s * 1000))
+        reply = await self.requests.ask(body, self.token, wait_s + REQUEST_S)
+        self.allow(REQUEST_S)  # the wait does not count against the reads that follow it
+        return request_types.expect(reply, ReadResult)
+
+    async def _read_cached(self, query: Query) -> ReadResult:
+        self.judged = True
+        cached = await self.requests.cached(query, self.token, time_left(self._deadline))
+        if cached.age_s > self.options.max_age_s or not self.options.max_age_s:
+            self.about_cache = {"X-Cache": "MISS"}
+            return await self.read(query)
+        self.about_cache = {"X-Cache": "HIT", "Age": str(int(cached.age_s))} if cached.hit else {"X-Cache": "MISS"}
+        return cached.result
+
+    async def read_as(self, token: str, query: Query) -> ReadResult:
+        """Read with another token: one that this request creates, or whose secret it names."""
+        return request_types.expect(await self.requests.ask(Read(query), token, time_left(self._deadline)), ReadResult)
+
+    async def write(self, command: Command) -> Done | LockGrant:
+        """Apply a command. Servers of an earlier version get it without its newest fields. Raises:
+        CoorddError."""
+
+        async def send(one: Command) -> Done | LockGrant:
+            return request_types.written(await self.send(one))
+
+        return await understood(send, command)
+
+    async def send(self, command: Command) -> ReplyBody:
+        """Send a command, and return its answer as it is. Raises: CoorddError."""
+        self.judged = True
+        body = request_types.write_body(command)
+        return await self.requests.write(body, self.token, time_left(self._deadline))
+
+    def post(self, command: Command, then: Callable[[ReplyBody | CoorddError], None]) -> None:
+        """Send a command, and call `then` with the answer or the error. Raises: CoorddError if it
+        can't be sent."""
+        self.judged = True
+        self.requests.post(request_types.write_body(command), self.token, time_left(self._deadline), then)
+
+    async def request(self, body: AnyBody, server: str = "") -> ReplyBody:
+        """Send a request. `server` is the client address of the server that must answer, or "" for
+        any."""
+        self.judged = True
+        return await self.requests.ask(body, self.token, time_left(self._deadline), server)
+
+    def allow(self, seconds: float) -> None:
+        """Give the rest of the request so many seconds from now on."""
+        self._deadline = time.monotonic() + seconds
+
+    async def authorizer(self) -> Authorizer:
+        """Return what the token may do. Raises: DeniedError for a token that does not exist."""
+        self.judged = True
+        return await self._authorizer(self.token)

@@ -1,0 +1,56 @@
+"""/v1/coordd/datacenters: joined datacenters and groups, and the prefixes that are copied, for the
+web page.
+
+Names need no right. The servers show only copies whose prefix the token may read. Why a datacenter
+can't be reached takes operator:read, because that text has addresses of servers.
+"""
+
+import time
+
+from coordd.messages.datacenter import DatacenterInfo, Datacenters, DatacentersRequest
+from coordd.messages.groups import Groups, ListGroups
+from coordd.messages.mirror import Copies, CopyInfo, ListCopies
+from coordd_agent.consul.endpoint import Answer, Endpoint, Json, Request
+
+
+async def _datacenters(request: Request) -> Answer:
+    joined = (await request.cluster.ask(DatacentersRequest(groups=True), Datacenters)).joined
+    if not joined:
+        return Answer({"Datacenters": [], "Copies": []})
+    groups = {one.name for one in (await request.cluster.find(ListGroups(), Groups)).groups}
+    copies = (await request.cluster.find(ListCopies(), Copies)).copies
+    is_operator = (await request.cluster.authorizer()).allows("operator", "", "read")
+    return Answer(
+        {
+            "Datacenters": [_datacenter(one, is_operator) | {"Group": one.name in groups} for one in joined],
+            "Copies": [_copy(one) for one in copies],
+        }
+    )
+
+
+def _datacenter(one: DatacenterInfo, is_operator: bool) -> dict[str, Json]:
+    return {
+        "Name": one.name,
+        "Reached": one.up,
+        "Fault": one.fault if is_operator else "",
+        "RoundTripMs": round(one.round_trip_us / 1000, 1) if one.round_trip_us else None,
+        "ContactMs": one.contact_ms,
+    }
+
+
+def _copy(one: CopyInfo) -> Json:
+    return {
+        "Prefix": one.prefix,
+        "Datacenter": one.datacenter,
+        "InCharge": one.in_charge,
+        "State": one.state,
+        "Fails": bool(one.stopped or one.trouble),
+        "ContactMs": int(max(0.0, time.time() * 1000 - one.heard_at / 1e6)) if one.heard_at else -1,
+    }
+
+
+ENDPOINTS = (
+    Endpoint(
+        "GET", "/v1/coordd/datacenters", _datacenters, "Joined datacenters and groups, and what is copied between them"
+    ),
+)

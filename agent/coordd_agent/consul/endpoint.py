@@ -1,0 +1,238 @@
+"""How an endpoint of the HTTP API is written: a function, and a row in the table `ENDPOINTS`.
+
+    def _list(request: Request) -> Read[list[Session]]:
+        return Read(ListSessions(), _sessions)
+
+    ENDPOINTS = (Endpoint("GET", "/v1/session/list", _list, "All sessions"),)
+
+The function gets the request and returns what is to be done:
+
+- `Read(query, show)`: send a query to the cluster.
+- `Write(command, show)`: send a command to the cluster.
+- `Answer(…)`: reply at once.
+
+`show` turns the cluster's result into the JSON document (lists, maps, text, numbers) or into an
+`Answer`. It must depend on nothing but the result.
+
+An endpoint that needs several steps is a coroutine. It asks the cluster through `request.cluster`
+and the agent through `request.agent`, and returns one of the three at the end. If it reads the cluster
+before it returns a `Read`, a blocking request waits for those results too, and the function is
+called again after the `Read`.
+
+`application.py` does what is the same for all endpoints: token, consistency, blocking by index,
+`filter=`, headers, limits, JSON, and errors of `coordd.errors`, which become Consul's status and
+text (`errors.py`). For wrong input the function raises `HttpError`, whose text goes to the client.
+
+The function's return type declares the form of the JSON, as in `Read[list[Session]]`. It goes into
+the OpenAPI document (`openapi.py`).
+"""
+
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Generic, Literal, TypeAlias
+
+import msgspec
+
+from coordd.access.authorizer import Authorizer
+from coordd.messages.command import Command, Done, LockGrant
+from coordd.messages.query import Query
+from coordd_agent.consul import tenancy
+from coordd_agent.consul.errors import HttpError
+from coordd_agent.services.consul_json import JsonError, decode
+
+if TYPE_CHECKING:
+    from typing_extensions import TypeVar
+
+    from coordd_agent.consul.caller import Caller
+    from coordd_agent.requests.agent_info import AboutAgent
+
+    T = TypeVar("T", default=Any)
+else:
+    from typing import TypeVar
+
+    T = TypeVar("T")
+
+U = TypeVar("U")
+
+Json: TypeAlias = Any
+"""What `msgspec.json` can encode: dicts, lists, text, numbers, None."""
+
+Method: TypeAlias = Literal["GET", "PUT", "POST", "DELETE"]
+
+
+class Answer(msgspec.Struct, Generic[T], frozen=True):
+    """A complete reply. A `body` of bytes is sent as it is, anything else as JSON."""
+
+    body: T | bytes = b""
+    status: int = 200
+    content_type: str = "application/json"
+    headers: Mapping[str, str] = {}
+    filter: str = ""
+    """The kind of the body's items if `filter=` applies to them, as in `Read`."""
+    tells_read: bool = True
+    """Whether the reply has the headers of the read that it is made from."""
+
+
+ABSENT = Answer(status=404, content_type="", tells_read=False)
+"""The reply if something does not exist. As with most of Consul's endpoints, it has no headers of a
+read."""
+
+
+class Read(msgspec.Struct, Generic[T], frozen=True):
+    """A query to the cluster. `filter` is the kind of item to which `filter=` applies, or "" for
+    none."""
+
+    query: Query
+    show: Callable[[Any], T | Answer]
+    filter: str = ""
+    streamed: bool = False
+    """Whether Consul answers from its event stream if `index` or `cached` is given: a header says
+    so."""
+    waits: bool = True
+    """Whether an `index` makes the read wait for a change. If not, the reply always has index 1, so nobody waits."""
+    fresh: bool = False
+    """Whether `cached` is ignored: locks are built on keys and sessions."""
+
+
+class Write(msgspec.Struct, Generic[T], frozen=True):
+    """A command to the cluster. `show` gets its result. A `Failure` becomes an error before that."""
+
+    command: Command
+    show: Callable[[Done | LockGrant], T | Answer]
+
+
+Outcome: TypeAlias = Read | Write | Answer
+
+
+class Request(msgspec.Struct, frozen=True):
+    """One request, after its size and its general parameters have been checked."""
+
+    method: str
+    path: str
+    """The decoded path."""
+    arguments: Mapping[str, str]
+    """The variable parts of the path, by their names in `Endpoint.path`."""
+    parameters: Mapping[str, Sequence[str]]
+    """The decoded query string: each name with its values in order. `?name` has the values `[""]`."""
+    headers: Mapping[str, str]
+    """Headers, by name in lower case."""
+    body: bytes
+    token: str
+    cluster: "Caller"
+    """Asks the cluster with the token, consistency and time limit of this request."""
+    agent: "AboutAgent"
+    """What this host's agent knows and does."""
+    moved: Answer | None = None
+    """If the path has empty parts: the redirect to the path without them."""
+
+    def decoded(
+        self,
+        shape: type[U],
+        complaint: str = "Request decode failed",
+        *,
+        strict: bool = True,
+        aliases: Mapping[str, str] = {},
+    ) -> U:
+        """Return the JSON body in this shape. Raises: HttpError, whose text begins with
+        `complaint`."""
+        try:
+            body = decode(self.body, shape, strict=strict, aliases=aliases)
+        except JsonError as error:
+            raise HttpError(400, f"{complaint}: {error}") from error
+        tenancy.check_body(body)
+        return body
+
+    async def at(self, datacenter: str) -> "Request":
+        """Return the same request to the datacenter that its body names, or to this one for "".
+        Raises: NoPathError."""
+        if datacenter in ("", self.agent.datacenter):
+            return self
+        there = await self.agent.datacenters.find(datacenter)
+        return msgspec.structs.replace(self, cluster=self.cluster.at(there), agent=self.agent.seen_in(there))
+
+    def has(self, name: str) -> bool:
+        return name in self.parameters
+
+    def first(self, name: str, default: str = "") -> str:
+        values = self.parameters.get(name)
+        return values[0] if values else default
+
+
+class Access(msgspec.Struct, frozen=True):
+    """Who may call an endpoint.
+
+    - `by="cluster"`: the endpoint asks the cluster, whose servers judge the caller's token.
+    - `by="agent"`: only this agent judges, so there must be a `resource`.
+    - `by="anybody"`: the endpoint tells nothing that needs a right, and `why` gives the reason.
+
+    If there is a `resource`, the caller's token needs `verb` on it before the endpoint's function
+    is called.
+    """
+
+    by: Literal["cluster", "agent", "anybody"]
+    resource: str = ""
+    verb: Literal["read", "write"] = "read"
+    why: str = ""
+    named: str = ""
+    """The variable part of the path that names the thing, or "" for this agent's node."""
+
+    def demand(self, authorizer: Authorizer, request: Request) -> None:
+        """Raises: DeniedError if the caller lacks the right."""
+        name = request.arguments[self.named] if self.named else request.agent.node
+        authorizer.demand(self.resource, name, self.verb)
+
+    @property
+    def complete(self) -> bool:
+        return {"cluster": True, "agent": bool(self.resource), "anybody": bool(self.why)}[self.by]
+
+
+CLUSTER = Access("cluster")
+
+
+class Parameter(msgspec.Struct, frozen=True):
+    """A parameter of the query string, as the OpenAPI document describes it."""
+
+    name: str
+    text: str
+    kind: Literal["string", "integer", "boolean", "duration"] = "string"
+    repeated: bool = False
+
+
+class Endpoint(msgspec.Struct, frozen=True):
+    """A row in the table of endpoints. `path` is a template such as `/v1/catalog/service/{name}`. A
+    last `{key*}` stands for the rest of the path, with its slashes."""
+
+    method: Method
+    path: str
+    run: Callable[[Request], Outcome | Awaitable[Outcome]]
+    summary: str
+    access: Access = CLUSTER
+    parameters: tuple[Parameter, ...] = ()
+    body_limit: int = 512 * 1024
+    """Longest body in bytes. The reply to a longer one is 413."""
+    options: Answer | None = None
+    """The reply to OPTIONS, if Consul's endpoint has one of its own. Then the `Allow` header of a
+    405 lacks OPTIONS."""
+    limit_help: str = ""
+    """Address of a page that explains the body limit, for the text of the 413."""
+    takes: Any = None
+    """The type of the JSON body, for the OpenAPI document. `run` decodes the body itself."""
+    general: bool | None = None
+    """Whether wrong general parameters of reads are refused, such as `index`. None stands for yes
+    if the endpoint reads the cluster."""
+
+    about_host: bool = False
+    """Whether the answer is about this host, and so never comes from another datacenter."""
+    looks_first: bool = False
+    """Whether the function itself finds out if a path with empty parts names something. If not, it
+    returns `Request.moved`."""
+
+    @property
+    def reads(self) -> bool:
+        return self.method == "GET" and self.access.by == "cluster" if self.general is None else self.general
+
+    @property
+    def goes_elsewhere(self) -> bool:
+        """Return whether another datacenter answers a request that names one. What this agent alone
+        judges is answered here, as with Consul."""
+        of_cluster = self.access.by == "cluster" if self.general is None else self.general
+        return of_cluster and not self.about_host

@@ -1,0 +1,51 @@
+"""Turns errors of `coordd.errors` into HTTP errors, whose text begins as Consul's does. Where
+Consul says 500, and clients can do something about it, the status is more precise."""
+
+from coordd.errors import (
+    BusyError,
+    ConflictError,
+    CoorddError,
+    DeniedError,
+    InvalidError,
+    NoLeaderError,
+    NoPathError,
+    NotFoundError,
+    NotLeaderError,
+    RequestError,
+)
+from coordd.quotas import OverShareError
+
+UNKNOWN_TOKEN = "ACL not found"  # noqa: S105  it is a text, not a token
+_STATUS: tuple[tuple[type[CoorddError], int], ...] = (
+    (OverShareError, 429),
+    (DeniedError, 403),
+    (NotFoundError, 404),
+    (InvalidError, 400),
+    (ConflictError, 409),
+    (BusyError, 503),
+)
+
+
+class HttpError(Exception):
+    """An error that goes to the client, with its text as the body."""
+
+    def __init__(self, status: int, text: str, *, read: bool | None = None) -> None:
+        """`read` says whether the reply has the headers of a read that failed. None stands for yes
+        if the error came up during a read, apart from `_FAULTS_WITHOUT_INDEX`."""
+        super().__init__(text)
+        self.status = status
+        self.text = text
+        self.read = read
+
+
+def from_request_error(error: CoorddError) -> HttpError:
+    """Errors that are not in the table become a 500: no leader, no answer in time, an unknown
+    outcome."""
+    text = error.text if isinstance(error, RequestError) else str(error)
+    if isinstance(error, DeniedError):
+        text = UNKNOWN_TOKEN if "token not found" in text else "P" + text.removeprefix("p")
+    elif isinstance(error, NoLeaderError | NotLeaderError):
+        text = "No cluster leader"
+    elif isinstance(error, NoPathError):
+        text = "No path to datacenter"
+    return HttpError(next((status for kind, status in _STATUS if isinstance(error, kind)), 500), text)

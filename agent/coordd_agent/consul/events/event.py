@@ -1,0 +1,135 @@
+"""/v1/event: short messages to the agents of a cluster, which list those that fit their host.
+
+The index of a list is that of its last event, and `index` waits until the list has another one.
+"""
+
+import asyncio
+import uuid
+from collections.abc import Callable, Iterable, Sequence
+
+from coordd.client.request_types import expect
+from coordd.errors import InvalidError
+from coordd.expressions.patterns import compile_pattern
+from coordd.messages.client import ReadResult
+from coordd.messages.command import ServiceDefinition
+from coordd.messages.event import EventInfo, Events, FireEvent, ListEvents, event_id
+from coordd.types import Index
+from coordd_agent.consul.endpoint import Answer, Endpoint, Parameter, Request, Write
+from coordd_agent.consul.errors import HttpError
+from coordd_agent.consul.parameters import read_options
+from coordd_agent.consul.schemas import Event
+from coordd_agent.httpserver.paths import shown
+from coordd_agent.httpserver.reply import INDEX, about_rights
+
+MAX_BYTES = 512
+"""Longest name and payload together. The cluster refuses more."""
+_TOO_LONG = (
+    '1 error occurred:\n\t* error broadcasting event to segment "": '
+    f"user event exceeds configured limit of {MAX_BYTES} bytes before encoding\n\n"
+)
+
+
+def _fire(request: Request) -> Write[Event]:
+    name = shown(request.arguments["name"])
+    if not name:
+        raise HttpError(400, "Missing name")
+    filters = {kind: request.first(kind) for kind in ("node", "service", "tag")}
+    if filters["tag"] and not filters["service"]:
+        raise HttpError(500, "Cannot provide tag filter without service filter")
+    for kind, pattern in filters.items():
+        try:
+            compile_pattern(pattern)
+        except InvalidError as error:
+            raise HttpError(500, f"Invalid {kind} filter: {error.text}") from error
+    if len(name.encode()) + len(request.body) > MAX_BYTES:
+        raise HttpError(500, _TOO_LONG)
+    event = FireEvent(str(uuid.uuid4()), name, request.body, *filters.values())
+    return Write(event, lambda done: _event(event, done.index))
+
+
+def _event(event: FireEvent, index: Index) -> Event:
+    return {
+        "ID": event_id(event, index),
+        "Name": event.name,
+        "Payload": event.payload or None,
+        "NodeFilter": event.node_filter,
+        "ServiceFilter": event.service_filter,
+        "TagFilter": event.tag_filter,
+        "Version": 1,
+        "LTime": index,
+    }
+
+
+async def _list(request: Request) -> Answer[list[Event]]:
+    node = request.agent.node
+    services = [one.definition for one in request.agent.local.registered.services.values()]
+    wanted = [request.first(kind) for kind in ("node", "service", "tag")]
+    query = ListEvents(request.first("name"))
+
+    def listed(found: ReadResult) -> list[EventInfo]:
+        events = expect(found.value, Events).events
+        return [one for one in events if _is_for(one.event, node, services) and _is_asked_for(one, *wanted)]
+
+    known, seen = read_options(request.parameters).index, 0
+    found = await request.cluster.read(query)
+    events = await asyncio.to_thread(listed, found)  # in a thread, as clients' patterns may be slow
+    while _index(events) == known and found.index > seen:
+        seen = found.index
+        found = await request.cluster.read_behind(query, seen)
+        events = await asyncio.to_thread(listed, found)
+    headers = {INDEX: str(_index(events)), **about_rights(found.filtered, request.token)}
+    return Answer([_event(one.event, one.index) for one in events], headers=headers)
+
+
+def _index(events: Sequence[EventInfo]) -> Index:
+    return events[-1].index if events else 1
+
+
+def _is_for(event: FireEvent, node: str, services: Iterable[ServiceDefinition]) -> bool:
+    """Return whether the event's filters fit this host."""
+    if not _fits(event.node_filter, [node]):
+        return False
+    return not event.service_filter or any(
+        _fits(event.service_filter, [one.name, one.id]) and _fits(event.tag_filter, one.tags) for one in services
+    )
+
+
+def _is_asked_for(one: EventInfo, node: str, service: str, tag: str) -> bool:
+    """Return whether the event would reach the node, service and tag that the request names."""
+    event = one.event
+    pairs = ((event.node_filter, node), (event.service_filter, service), (event.tag_filter, tag))
+    return all(not given or _fits(pattern, [given]) for pattern, given in pairs)
+
+
+def _fits(pattern: str, names: Iterable[str]) -> bool:
+    """Return whether the pattern fits one of the names. A broken one, of another client, fits none."""
+    try:
+        matches: Callable[[str], bool] = compile_pattern(pattern).matches
+        return not pattern or any(map(matches, names))
+    except InvalidError:
+        return False
+
+
+_FILTERS = (("node", "nodes whose name fits"), ("service", "nodes with such a service"), ("tag", "such a tag on it"))
+
+ENDPOINTS = (
+    Endpoint(
+        "PUT",
+        "/v1/event/fire/{name}",
+        _fire,
+        "Send a short message to the agents",
+        parameters=tuple(Parameter(name, f"A regular expression: for {text}") for name, text in _FILTERS),
+        body_limit=64 * 1024,
+    ),
+    Endpoint(
+        "GET",
+        "/v1/event/list",
+        _list,
+        "The last events that are for this host",
+        about_host=True,
+        parameters=(
+            Parameter("name", "Events of this name"),
+            *(Parameter(name, f"Events that reach this {name}") for name, _ in _FILTERS),
+        ),
+    ),
+)

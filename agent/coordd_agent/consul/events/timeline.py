@@ -1,0 +1,73 @@
+"""/v1/coordd/timeline: what has happened to services, nodes, servers, locks and keys.
+
+    GET /v1/coordd/timeline?service=web&last=10m
+
+The newest comes first. `Next` is what to give as `after` for the next page, "" after the last one.
+With `last` a page ends at that age; it may be empty and yet have a `Next` where keys are searched.
+With `index` a request waits until something happens. Who may see which row, and what a page costs
+the servers: `coordd/state/events/timeline.py`.
+"""
+
+import time
+
+from coordd.messages.durations import moment, parse_duration
+from coordd.messages.timeline import MOST_ROWS, ListTimeline, Timeline
+from coordd_agent.consul.endpoint import Endpoint, Json, Parameter, Read, Request
+from coordd_agent.consul.errors import HttpError
+from coordd_agent.consul.keys.kv import number
+
+_ROWS = 100
+
+
+def _list(request: Request) -> Read:
+    limit = max(1, min(number(request.first("limit")), MOST_ROWS)) if request.has("limit") else _ROWS
+    lock, key = (request.first(name) if request.has(name) else None for name in ("lock", "key"))
+    since = 0
+    if request.first("last"):
+        try:
+            since = time.time_ns() - parse_duration(request.first("last"))
+        except ValueError as error:
+            raise HttpError(400, f"Invalid last: {error}") from error
+
+    def show(found: Timeline) -> Json:
+        rows = [one for one in found.rows if one.time >= since]
+        ends = found.reached < since or len(rows) < len(found.rows)
+        return {
+            "Rows": [
+                {
+                    "Time": moment(one.time),
+                    "Index": one.index,
+                    "Kind": one.kind,
+                    "Name": one.name,
+                    "What": one.what,
+                    "Node": one.node,
+                    "Service": one.service,
+                    "Text": one.text,
+                }
+                for one in rows
+            ],
+            "Next": "" if ends else found.next,
+        }
+
+    return Read(
+        ListTimeline(request.first("service"), request.first("node"), lock, key, request.first("after"), limit), show
+    )
+
+
+ENDPOINTS = (
+    Endpoint(
+        "GET",
+        "/v1/coordd/timeline",
+        _list,
+        "What has happened, the newest first",
+        parameters=(
+            Parameter("service", "Only what concerns this service and the nodes on which it runs"),
+            Parameter("node", "Only what concerns this node"),
+            Parameter("lock", "Only the holders of locks whose names begin so"),
+            Parameter("key", "Only changes of keys that begin so, if the cluster keeps a history of keys"),
+            Parameter("last", "Only what has happened within this time", "duration"),
+            Parameter("after", "The `Next` of the page before"),
+            Parameter("limit", f"At most so many rows; {_ROWS} if left out, and {MOST_ROWS} at most", "integer"),
+        ),
+    ),
+)

@@ -1,0 +1,60 @@
+"""What the endpoints of /v1/agent share."""
+
+import contextlib
+from collections.abc import AsyncGenerator, Callable, Iterable
+from functools import partial
+from typing import TypeVar
+
+from coordd.errors import CoorddError
+from coordd.messages.check import CheckSpec
+from coordd_agent.access.local_permissions import judged
+from coordd_agent.consul.endpoint import Access, Request
+from coordd_agent.consul.errors import HttpError
+from coordd_agent.services.consul_checks import ConsulCheck
+from coordd_agent.services.consul_definitions import IN_REQUESTS, ConsulService
+from coordd_agent.services.registrar import Change
+
+T = TypeVar("T", ConsulService, ConsulCheck)
+
+READ = Access("agent", "agent")
+BY_SERVICE = Access("anybody", why="the service decides, and which one that is only the endpoint finds out")
+FILTERED = Access("anybody", why="what the caller's token may not read is left out")
+_NO_SCRIPTS = (
+    "Scripts are disabled on this agent from remote calls; to enable, configure 'enable_script_checks' to true"
+)
+"""Consul's text, with the name of Consul's setting. docs/agents.md names coordd's."""
+
+
+def definition(request: Request, shape: type[T]) -> T:
+    """Decode the service or check in the request's body. Raises: HttpError."""
+    given = request.decoded(shape, aliases=IN_REQUESTS)
+    for name, value in (("Namespace", given.namespace), ("Partition", given.partition)):
+        if value not in ("", "default"):  # there are no others, and it must not be registered here instead
+            raise HttpError(400, f'Request decode failed: json: unknown field "{name}"')
+    return given
+
+
+async def change_if_allowed(request: Request, demand: Callable[..., None], change: Change) -> None:
+    """Change this host's registrations. `demand` is a function of `local_rights`. Raises:
+    RequestError."""
+    local, node = request.agent.local, request.agent.node
+    judge = partial(demand, await request.cluster.authorizer(), node=node)
+    judge(local.registered)
+    await local.change(judged(judge, change))
+
+
+def demand_takes(request: Request, checks: Iterable[CheckSpec]) -> None:
+    """Raises: HttpError if a check runs a program and the agent takes no such checks over HTTP."""
+    if any(check.script for check in checks) and not request.agent.local.runner.scripts_by_request:
+        raise HttpError(500, _NO_SCRIPTS)
+
+
+async def while_allowed(request: Request, pieces: AsyncGenerator[bytes]) -> AsyncGenerator[bytes]:
+    """Pass on an endless reply until the caller's token loses the right to it."""
+    async with contextlib.aclosing(pieces):
+        async for piece in pieces:
+            try:
+                READ.demand(await request.cluster.authorizer(), request)
+            except CoorddError:
+                return
+            yield piece

@@ -1,0 +1,309 @@
+"""/v1/agent: this host's agent, the cluster's members, and commands for operators."""
+
+import contextlib
+from functools import partial
+
+import msgspec
+
+from coordd.client import request_types
+from coordd.errors import CoorddError
+from coordd.messages.client import Read, ReadResult, ServerInfo, Servers, ServersRequest
+from coordd.messages.command import Deregister
+from coordd.messages.query import Checks, ListChecks, ListNodes, NodeInfo, Nodes
+from coordd.services.check_kinds import NODE_CHECK
+from coordd.services.server_instances import CONSUL_VERSION, PROTOCOL
+from coordd.settings.config import split_address, split_host_port
+from coordd.types import server_name
+from coordd.version import version
+from coordd_agent.access.local_permissions import demand_change, may_see_node
+from coordd_agent.access.tokens import Use
+from coordd_agent.consul.endpoint import Access, Answer, Endpoint, Json, Parameter, Request
+from coordd_agent.consul.errors import HttpError
+from coordd_agent.consul.host.access import FILTERED, READ, change_if_allowed, while_allowed
+from coordd_agent.consul.host.checks import ENDPOINTS as OF_CHECKS
+from coordd_agent.consul.host.services import ENABLE, REASON, flag
+from coordd_agent.consul.host.services import ENDPOINTS as OF_SERVICES
+from coordd_agent.consul.locks.session import LEAST_TTL_NS
+from coordd_agent.consul.schemas import Member
+from coordd_agent.consul.services.coordinate import coord
+from coordd_agent.host import describe_host
+from coordd_agent.httpserver.reply import about_rights
+from coordd_agent.log_monitor import LEVELS, watch_log
+from coordd_agent.services.registrations import set_maintenance
+
+VERSION = version()
+BUILD_DATE = "1970-01-01T00:00:00Z"
+NODE_REASON = "Maintenance mode is enabled for this node, but no reason was provided. This is a default message."
+_ALIVE, _FAILED = 1, 4
+_PROTOCOL = {"vsn": "2", "vsn_min": "2", "vsn_max": "3"}
+"""Versions of Consul's gossip protocol, for `consul members`. coordd does not speak that protocol."""
+LEADER_S = 1.0
+"""Time for the servers to say who leads."""
+_TOKEN_KINDS: dict[str, Use | None] = {
+    "default": "default",
+    "acl_token": "default",
+    "agent": "agent",
+    "acl_agent_token": "agent",
+    "dns": "dns",
+    "agent_master": None,
+    "agent_recovery": None,
+    "acl_agent_master_token": None,
+    "replication": None,
+    "acl_replication_token": None,
+    "config_file_service_registration": None,
+}
+"""For what this agent uses each of Consul's kinds of tokens, or None if for nothing."""
+
+
+# --- what it is -------------------------------------------------------------------------------------------------------
+
+
+async def _leader(request: Request) -> ServerInfo | None:
+    """Return the leader that the servers name, or else the one that the agent has last heard of."""
+    request.cluster.allow(LEADER_S)
+    servers = request.agent.servers
+    with contextlib.suppress(CoorddError):
+        servers = (await request.cluster.ask(ServersRequest(), Servers)).servers
+    return next((one for one in servers if one.leader), None)
+
+
+async def _self(request: Request) -> Answer:
+    agent, leader = request.agent, await _leader(request)
+    server = next((one for one in agent.servers if server_name(one.id) == agent.node), None)
+    config = {
+        "Datacenter": agent.datacenter,
+        "PrimaryDatacenter": agent.datacenter,
+        "NodeName": agent.node,
+        "NodeID": agent.node_id,
+        "Server": server is not None,
+        "Revision": f"coordd-{VERSION}",
+        "Version": CONSUL_VERSION,
+        "BuildDate": BUILD_DATE,
+        "SessionTTLMin": LEAST_TTL_NS,
+    }
+    stats = {
+        "agent": {
+            "check_ttls": str(sum(bool(one.spec.ttl_ms) for one in agent.local.registered.checks.values())),
+            "checks": str(len(agent.local.registered.checks)),
+            "services": str(len(agent.local.registered.services)),
+        },
+        "build": {"prerelease": "", "revision": f"coordd-{VERSION}", "version": CONSUL_VERSION},
+        "consul": {
+            "server": "true" if server else "false",
+            "known_servers": str(len(agent.servers)),
+            "leader": "true" if server and leader and server.id == leader.id else "false",
+            "leader_addr": leader.raft_address if leader else "",
+        },
+    }
+    return Answer(
+        {
+            "Config": config,
+            "DebugConfig": _settings(str(agent.figures().get("dns_address", ""))),
+            "Coord": coord(agent.coordinate),
+            "Member": _member(request, agent.node, agent.address, _ALIVE, server),
+            "Stats": stats,
+            "Meta": dict(agent.meta),
+            "xDS": None,  # there is no service mesh; its clients look for the key
+        }
+    )
+
+
+def _settings(dns_address: str) -> dict[str, Json]:
+    """Return the settings that Nomad and `consul debug` need. A port of -1 is off."""
+    return {
+        "SessionTTLMin": f"{LEAST_TTL_NS // 10**9}s",
+        "ConnectEnabled": False,
+        "EnableDebug": False,
+        "GRPCPort": -1,
+        "GRPCTLSPort": -1,
+        "DNSPort": split_address(dns_address)[1] if dns_address else -1,
+        "DNSAddrs": [f"{protocol}://{dns_address}" for protocol in ("tcp", "udp")] if dns_address else [],
+    }
+
+
+def _version(request: Request) -> Answer:
+    return Answer({"SHA": "", "BuildDate": BUILD_DATE, "HumanVersion": CONSUL_VERSION, "FIPS": ""})
+
+
+def _host(request: Request) -> Answer:
+    return Answer(describe_host())
+
+
+# --- members ----------------------------------------------------------------------------------------------------------
+
+
+def _member(request: Request, name: str, address: str, status: int, server: ServerInfo | None) -> Json:
+    tags = {
+        "dc": request.agent.datacenter,
+        "role": "node" if server is None else "consul",
+        "build": CONSUL_VERSION,
+        "segment": "",
+        "acls": "1" if request.agent.acl_enabled else "0",
+        **_PROTOCOL,
+    }
+    port = 0
+    if server is not None:
+        port = split_host_port(server.raft_address)[1]
+        tags |= {"port": str(port), "id": server.id.partition("#")[2]} | ({} if server.voter else {"read_replica": "1"})
+    return {
+        "Name": name,
+        "Addr": address,
+        "Port": port,
+        "Tags": tags,
+        "Status": status,
+        **PROTOCOL,
+        "DelegateMin": 2,
+        "DelegateMax": 5,
+        "DelegateCur": 4,
+    }
+
+
+async def _nodes(request: Request) -> tuple[dict[str, tuple[NodeInfo, int]], bool]:
+    """Return the nodes with an agent, each with its state, and whether some are hidden. Any server
+    may answer, so this needs no leader."""
+    found = await request.cluster.ask(Read(ListNodes(), "stale"), ReadResult)
+    nodes = request_types.expect(found.value, Nodes)
+    checks = request_types.expect((await request.cluster.ask(Read(ListChecks(), "stale"), ReadResult)).value, Checks)
+    states = {
+        one.node: _FAILED if one.check.status == "critical" else _ALIVE
+        for one in checks.checks
+        if one.check.id == NODE_CHECK
+    }
+    return {one.node: (one, states[one.node]) for one in nodes.nodes if one.node in states}, found.filtered
+
+
+async def _members(request: Request) -> Answer[list[Member]]:
+    """Return all agents and servers. An agent and a server with the same name are one member."""
+    authorizer = await request.cluster.authorizer()
+    servers = {server_name(one.id): one for one in request.agent.servers}
+    wan = bool(request.first("wan"))
+    if request.first("segment") not in ("", "_all"):
+        if wan:
+            raise HttpError(400, "Cannot provide a segment with wan=true")
+        raise HttpError(500, "Network segments are not supported in this version of Consul")
+    nodes, hidden = ({}, False) if wan else await _nodes(request)
+    members = [
+        _member(request, name, node.address, state, servers.pop(name, None)) for name, (node, state) in nodes.items()
+    ]
+    for name, server in servers.items():
+        if may_see_node(authorizer, name):
+            shown = f"{name}.{request.agent.datacenter}" if wan else name
+            members.append(_member(request, shown, split_host_port(server.raft_address)[0], _ALIVE, server))
+        else:
+            hidden = True
+    return Answer(members, filter="member", headers=about_rights(hidden, request.token))
+
+
+async def _join(request: Request) -> Answer:
+    """Succeed if the address belongs to this cluster. An agent can't join another one without its
+    server's public key."""
+    given = request.arguments["address"]
+    host = given.rpartition(":")[0] if given.count(":") == 1 else given
+    known = {split_host_port(one.raft_address)[0] for one in request.agent.servers} | {request.agent.address}
+    if host.strip("[]") not in known:
+        text = (
+            f"{given} is no server of this cluster; name it with its public key under [[servers]] in the agent's file"
+        )
+        raise HttpError(500, text)
+    return Answer()
+
+
+async def _force_leave(request: Request) -> Answer:
+    """Remove a node whose agent has failed. The next heartbeat would bring back one that lives."""
+    name = request.arguments["node"]
+    known = (await _nodes(request))[0].get(name)
+    if known is None and name not in {server_name(one.id) for one in request.agent.servers}:
+        raise HttpError(500, f"agent: No node found with name '{name}'")
+    if known is not None and known[1] == _FAILED:
+        await request.cluster.write(Deregister(name))
+    return Answer()
+
+
+# --- what operators do ------------------------------------------------------------------------------------------------
+
+
+async def _maintenance(request: Request) -> Answer:
+    reason = (request.first("reason") or NODE_REASON) if flag(request, "enable") else None
+    await change_if_allowed(request, demand_change, partial(set_maintenance, service_id="", reason=reason))
+    return Answer()
+
+
+async def _reload(request: Request) -> Answer:
+    try:
+        await request.agent.local.reload()
+    except CoorddError as error:
+        raise HttpError(500, str(error)) from error
+    return Answer()
+
+
+async def _leave(request: Request) -> Answer:
+    await request.agent.control.leave()
+    return Answer()
+
+
+def _monitor(request: Request) -> Answer:
+    name = request.first("loglevel") or "info"
+    if (level := LEVELS.get(name.lower())) is None:
+        raise HttpError(400, f"Bad request: Unknown log level: {name}")
+    as_json = request.has("logjson") and request.first("logjson") != "false"
+    lines = while_allowed(request, watch_log(request.agent.control.log, level, as_json))
+    return Answer(lines, content_type="application/json" if as_json else "text/plain")
+
+
+class _Token(msgspec.Struct, frozen=True, rename="pascal"):
+    token: str = ""
+
+
+def _set_token(request: Request) -> Answer:
+    kind = request.arguments["kind"]
+    if kind not in _TOKEN_KINDS:
+        raise HttpError(404, f'Token "{kind}" is unknown')
+    given = request.decoded(_Token, strict=False)
+    if (use := _TOKEN_KINDS[kind]) is not None:
+        request.agent.control.set_token(given.token, use)
+    return Answer()
+
+
+WRITE = Access("agent", "agent", "write")
+OPERATOR_READ, OPERATOR_WRITE = Access("agent", "operator"), Access("agent", "operator", "write")
+ANYBODY = Access("anybody", why="it is the same for every agent")
+
+ENDPOINTS = (
+    Endpoint("GET", "/v1/agent/self", _self, "Name, version and settings of this agent", READ),
+    Endpoint("GET", "/v1/agent/version", _version, "Version of the API", ANYBODY),
+    Endpoint("GET", "/v1/agent/host", _host, "Memory, processors and disks of this host", OPERATOR_READ),
+    Endpoint(
+        "GET",
+        "/v1/agent/members",
+        _members,
+        "Agents and servers",
+        FILTERED,
+        (Parameter("wan", "Only servers, named with their datacenter", "boolean"),),
+    ),
+    Endpoint("PUT", "/v1/agent/join/{address}", _join, "Succeeds for an address of this cluster", WRITE),
+    Endpoint("PUT", "/v1/agent/force-leave/{node}", _force_leave, "Remove a failed node", OPERATOR_WRITE),
+    Endpoint("PUT", "/v1/agent/leave", _leave, "Take this node out of the catalog and end its agent", WRITE),
+    Endpoint("PUT", "/v1/agent/reload", _reload, "Read token and service files again", WRITE),
+    Endpoint(
+        "PUT",
+        "/v1/agent/maintenance",
+        _maintenance,
+        "Take this host out of discovery, or back",
+        Access("agent", "node", "write"),
+        (ENABLE, REASON),
+    ),
+    Endpoint(
+        "GET",
+        "/v1/agent/monitor",
+        _monitor,
+        "The agent's log lines as they come",
+        READ,
+        (
+            Parameter("loglevel", "trace, debug, info, warn or err"),
+            Parameter("logjson", "One JSON object a line", "boolean"),
+        ),
+    ),
+    Endpoint("PUT", "/v1/agent/token/{kind}", _set_token, "Give the agent another token", WRITE, takes=_Token),
+    *OF_SERVICES,
+    *OF_CHECKS,
+)

@@ -1,0 +1,171 @@
+"""/v1/agent/check…: the checks of this host and of its services."""
+
+from functools import partial
+
+import msgspec
+
+from coordd.access.authorizer import Authorizer
+from coordd.errors import InvalidError, NotFoundError
+from coordd.messages.command import CheckStatus
+from coordd.messages.definition import in_maintenance
+from coordd_agent.access.local_permissions import (
+    demand_change,
+    demand_check,
+    demand_check_ids,
+    judged,
+    may_see_check,
+    owner_of,
+)
+from coordd_agent.consul.endpoint import Answer, Endpoint, Parameter, Request
+from coordd_agent.consul.errors import HttpError
+from coordd_agent.consul.host.access import (
+    BY_SERVICE,
+    FILTERED,
+    change_if_allowed,
+    definition,
+    demand_takes,
+)
+from coordd_agent.consul.schemas import Check
+from coordd_agent.consul.services import documents
+from coordd_agent.httpserver.reply import about_rights
+from coordd_agent.services.consul_checks import STATUSES, ConsulCheck, to_check
+from coordd_agent.services.registrations import (
+    LocalCheck,
+    Registrations,
+    add_check,
+    checks_with,
+    remove_check,
+    set_maintenance,
+    with_own_ids,
+)
+
+
+class _Update(msgspec.Struct, frozen=True, rename="pascal"):
+    status: str = ""
+    output: str = ""
+
+
+async def _list(request: Request) -> Answer[dict[str, Check]]:
+    authorizer = await request.cluster.authorizer()
+    checks = request.agent.local.checks()
+    found = {one.check.id: documents.check(one) for one in checks if may_see_check(authorizer, one)}
+    return Answer(found, filter="check", headers=about_rights(len(found) < len(checks), request.token))
+
+
+async def _register(request: Request) -> Answer:
+    given = definition(request, ConsulCheck)
+    try:
+        spec = to_check(given)
+    except InvalidError as error:
+        raise HttpError(400, error.text) from error
+    local, node, service_id = request.agent.local, request.agent.node, given.service_id
+    authorizer = await request.cluster.authorizer()
+    absent = NotFoundError(f'ServiceID "{service_id}" does not exist') if service_id else None
+
+    def judge(known: Registrations) -> None:
+        demand_change(authorizer, known, node, service_id, absent)
+        demand_check_ids(authorizer, known, node, (spec.id,))
+
+    judge(local.registered)
+    demand_takes(request, (spec,))
+
+    def change(known: Registrations) -> Registrations:
+        """Add the check in place of one with its id, unless that belongs to another instance of the
+        same service: then both stay."""
+        before = known.checks.get(spec.id)
+        from_another = before and owner_of(before.service_id, known, node) != owner_of(service_id, known, node)
+        (own,) = [spec] if from_another else with_own_ids(known, service_id, [spec])
+        return add_check(known, local.standing(own), service_id)
+
+    await local.change(judged(judge, change))
+    return Answer()
+
+
+async def _deregister(request: Request) -> Answer:
+    """Remove a check. Maintenance is shown as a check too, and ends when that is removed."""
+    service_id = in_maintenance(request.arguments["id"])
+    if service_id is not None and service_id in request.agent.local.registered.maintenance:
+        demand = partial(demand_change, service_id=service_id, absent=_unknown(request))
+        await change_if_allowed(request, demand, partial(set_maintenance, service_id=service_id, reason=None))
+        return Answer()
+    check_id = next(iter(_meant(request, await request.cluster.authorizer())))
+    demand = partial(demand_check, check_id=check_id, absent=_unknown(request))
+    await change_if_allowed(request, demand, partial(remove_check, check_id=check_id))
+    return Answer()
+
+
+def _meant(request: Request, authorizer: Authorizer) -> dict[str, LocalCheck]:
+    """Return the checks that the path names, by their stored ids.
+
+    Of several services that have registered a check with the same id only one can have it
+    (`with_own_ids`), and clients can't know which. So all are meant that the caller may change, or
+    else all. Raises: NotFoundError.
+    """
+    known, node = request.agent.local.registered, request.agent.node
+    if not (found := checks_with(known, request.arguments["id"])):
+        raise _unknown(request)
+    theirs = {
+        key: one for key, one in found.items() if authorizer.allows(*owner_of(one.service_id, known, node), "write")
+    }
+    return theirs or found
+
+
+def _unknown(request: Request) -> NotFoundError:
+    text = f'Unknown check ID "{request.arguments["id"]}". Ensure that the check ID is passed, not the check name.'
+    return NotFoundError(text)
+
+
+# --- results of TTL checks --------------------------------------------------------------------------------------------
+
+
+async def _report(status: CheckStatus, request: Request) -> Answer:
+    return await _take(request, status, request.first("note"))
+
+
+async def _update(request: Request) -> Answer:
+    given = request.decoded(_Update)
+    status = next((one for one in STATUSES if one == given.status), None)
+    if status is None:
+        raise HttpError(400, f"Invalid check status: '{given.status}'")
+    return await _take(request, status, given.output)
+
+
+async def _take(request: Request, status: CheckStatus, output: str) -> Answer:
+    """Set the result of all TTL checks that the path names."""
+    local, authorizer = request.agent.local, await request.cluster.authorizer()
+    meant = _meant(request, authorizer)
+    waits = []
+    for key in [key for key, one in meant.items() if one.spec.ttl_ms] or meant:
+        demand_check(authorizer, local.registered, request.agent.node, key, _unknown(request))
+        if not meant[key].spec.ttl_ms:
+            raise HttpError(500, f'CheckID "{request.arguments["id"]}" does not have associated TTL')
+        waits.append(local.report(key, status, output))
+    await local.await_report(max(waits))
+    return Answer()
+
+
+NOTE = (Parameter("note", "What people read as the check's output"),)
+
+ENDPOINTS = (
+    Endpoint("GET", "/v1/agent/checks", _list, "Checks of this host and its services", FILTERED),
+    Endpoint(
+        "PUT",
+        "/v1/agent/check/register",
+        _register,
+        "Add a check to this host or to a service",
+        BY_SERVICE,
+        takes=ConsulCheck,
+    ),
+    Endpoint("PUT", "/v1/agent/check/deregister/{id*}", _deregister, "Remove a check", BY_SERVICE),
+    Endpoint("PUT", "/v1/agent/check/pass/{id*}", partial(_report, "passing"), "A TTL check passes", BY_SERVICE, NOTE),
+    Endpoint("PUT", "/v1/agent/check/warn/{id*}", partial(_report, "warning"), "A TTL check warns", BY_SERVICE, NOTE),
+    Endpoint("PUT", "/v1/agent/check/fail/{id*}", partial(_report, "critical"), "A TTL check fails", BY_SERVICE, NOTE),
+    Endpoint(
+        "PUT",
+        "/v1/agent/check/update/{id*}",
+        _update,
+        "Report status and output of a TTL check",
+        BY_SERVICE,
+        takes=_Update,
+    ),
+)

@@ -1,0 +1,252 @@
+"""/v1/agent/service… and /v1/agent/health…: the services of this host."""
+
+import asyncio
+import contextlib
+import hashlib
+import logging
+from collections.abc import Callable
+from functools import partial
+
+import msgspec
+
+from coordd.access.authorizer import Authorizer
+from coordd.errors import InvalidError, NotFoundError
+from coordd.messages.command import ServiceDefinition
+from coordd.messages.definition import worst_of
+from coordd.messages.results import status_of
+from coordd_agent.access.local_permissions import demand_change, demand_registration, judged, may_see_service
+from coordd_agent.consul.endpoint import Access, Answer, Endpoint, Json, Parameter, Request
+from coordd_agent.consul.errors import HttpError
+from coordd_agent.consul.host.access import BY_SERVICE, FILTERED, change_if_allowed, definition, demand_takes
+from coordd_agent.consul.parameters import waiting
+from coordd_agent.consul.schemas import AgentService
+from coordd_agent.consul.services import documents
+from coordd_agent.httpserver.reply import about_rights
+from coordd_agent.services.consul_definitions import ConsulService, tagged_address_fault, to_service
+from coordd_agent.services.consul_fields import document
+from coordd_agent.services.consul_json import JsonError, parse_bool
+from coordd_agent.services.registrations import (
+    LocalService,
+    Registrations,
+    register,
+    remove_service,
+    set_maintenance,
+    with_own_ids,
+)
+
+log = logging.getLogger(__name__)
+
+SERVICE_REASON = "Maintenance mode is enabled for this service, but no reason was provided. This is a default message."
+_HTTP_STATUS = {"passing": 200, "warning": 429, "critical": 503, "maintenance": 503}
+
+
+def flag(request: Request, name: str) -> bool:
+    """Return a parameter that must be given, and be true or false. Raises: HttpError."""
+    if not request.has(name):
+        raise HttpError(400, f"Missing value for {name}")
+    text = request.first(name)
+    try:
+        return parse_bool(text)
+    except JsonError as error:
+        raise HttpError(400, f'Invalid value for {name}: "{text}"') from error
+
+
+# --- registration -----------------------------------------------------------------------------------------------------
+
+
+async def _register(request: Request) -> Answer:
+    given = definition(request, ConsulService)
+    try:
+        wanted = to_service(given)
+    except InvalidError as error:
+        raise HttpError(400, error.text) from error
+    service = wanted.definition
+    authorizer, local = await request.cluster.authorizer(), request.agent.local
+    chosen = {one.check_id for one in (given.check, *given.checks) if one is not None}
+
+    def judge(known: Registrations) -> None:
+        demand_registration(authorizer, known, request.agent.node, service, chosen)
+
+    judge(local.registered)
+    if fault := tagged_address_fault(service):
+        raise HttpError(500, fault)
+    demand_takes(request, wanted.checks)
+    replace = request.first("replace-existing-checks", "false") in ("", "true")
+
+    def change(known: Registrations) -> Registrations:
+        specs = tuple(map(local.standing, with_own_ids(known, service.id, wanted.checks)))
+        return register(
+            known, service, specs, keep_checks=not replace, as_consul=True, token=request.token, later=wanted.later
+        )
+
+    await local.change(judged(judge, change))
+    return Answer()
+
+
+async def _deregister(request: Request) -> Answer:
+    service_id = request.arguments["id"]
+    text = f'Unknown service ID "{service_id}". Ensure that the service ID is passed, not the service name.'
+    if not service_id:
+        raise HttpError(404, text)
+    demand = partial(demand_change, service_id=service_id, absent=NotFoundError(text))
+    await change_if_allowed(request, demand, partial(remove_service, service_id=service_id))
+    return Answer()
+
+
+async def _maintenance(request: Request) -> Answer:
+    service_id = request.arguments["id"]
+    if not service_id:
+        raise HttpError(400, "Missing service ID")
+    reason = (request.first("reason") or SERVICE_REASON) if flag(request, "enable") else None
+    absent = NotFoundError(f'No service registered with ID "{service_id}"')
+    demand = partial(demand_change, service_id=service_id, absent=absent)
+    await change_if_allowed(request, demand, partial(set_maintenance, service_id=service_id, reason=reason))
+    return Answer()
+
+
+# --- lists ------------------------------------------------------------------------------------------------------------
+
+
+def _shown(request: Request, one: LocalService) -> Json:
+    return {**document(one.definition, "agent", one.later), "Datacenter": request.agent.datacenter}
+
+
+async def _list(request: Request) -> Answer[dict[str, AgentService]]:
+    authorizer = await request.cluster.authorizer()
+    services = request.agent.local.registered.services
+    shown = {
+        key: _shown(request, one) for key, one in services.items() if may_see_service(authorizer, one.definition.name)
+    }
+    return Answer(shown, filter="service", headers=about_rights(len(shown) < len(services), request.token))
+
+
+async def _one(request: Request) -> Answer[AgentService]:
+    """Return a service. If the request has its present `hash`, wait until the service changes."""
+    _, wait_s = waiting(request.parameters)
+    found = await _with_hash(request)
+    if found["ContentHash"] == request.first("hash"):
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(wait_s):
+                while found["ContentHash"] == request.first("hash"):
+                    await request.agent.local.registry.wait_for_change()
+                    found = await _with_hash(request)
+    return Answer(found, headers={"X-Consul-ContentHash": found["ContentHash"]})
+
+
+async def _with_hash(request: Request) -> Json:
+    """Return the service's document with a hash of it. Raises: HttpError, DeniedError."""
+    # This `await` comes first. There must be none between reading the registry and waiting for its next change, which
+    # could be missed otherwise.
+    authorizer = await request.cluster.authorizer()
+    service_id = request.arguments["id"]
+    known = request.agent.local.registered.services.get(service_id)
+    if known is None or not may_see_service(authorizer, known.definition.name):
+        raise HttpError(404, f"unknown service ID: {service_id}")
+    shown = _shown(request, known)
+    digest = hashlib.blake2b(msgspec.json.encode(shown, order="deterministic"), digest_size=8).hexdigest()
+    return {**shown, "ContentHash": digest}
+
+
+# --- health -----------------------------------------------------------------------------------------------------------
+
+
+async def _health_by_name(request: Request) -> Answer:
+    name = request.arguments["name"]
+    if not name:
+        raise HttpError(400, "Bad request: Missing service Name")
+    found = _instances(request, await request.cluster.authorizer(), lambda one: one.name == name)
+    if not found:
+        reason = f"ServiceName {name} Not Found"
+        return _health(request, [], reason, 404)
+    return _health(request, found, worst_of(one["AggregatedStatus"] for one in found))
+
+
+async def _health_by_id(request: Request) -> Answer:
+    service_id = request.arguments["id"]
+    if not service_id:
+        raise HttpError(400, "Bad request: Missing serviceID")
+    found = _instances(request, await request.cluster.authorizer(), lambda one: one.id == service_id)
+    if not found:
+        reason = f"ServiceId {service_id} not found"
+        absent = {"AggregatedStatus": "critical", "Service": None, "Checks": None}
+        # Consul writes this text as JSON.
+        return Answer(reason if _wants_text(request) else absent, 404, headers={"X-Consul-Reason": reason})
+    return _health(request, found[0], found[0]["AggregatedStatus"])
+
+
+def _health(request: Request, body: Json, reason: str, status: int = 0) -> Answer:
+    """Return the health as JSON, or only `reason` as text. The status follows from `reason` by
+    default."""
+    status, headers = status or _HTTP_STATUS[reason], {"X-Consul-Reason": reason}
+    if _wants_text(request):
+        return Answer(reason.encode(), status, "text/plain", headers)
+    return Answer(body, status, headers=headers)
+
+
+def _wants_text(request: Request) -> bool:
+    return request.headers.get("accept", "").startswith("text/plain") or request.first("format") == "text"
+
+
+def _instances(
+    request: Request, authorizer: Authorizer, wanted: Callable[[ServiceDefinition], bool]
+) -> list[dict[str, Json]]:
+    """Return the wanted services that the caller may see, with their checks and the host's."""
+    local = request.agent.local
+    services = [
+        one
+        for one in local.registered.services.values()
+        if wanted(one.definition) and may_see_service(authorizer, one.definition.name)
+    ]
+    all_checks = local.checks() if services else ()
+    found = []
+    for service in services:
+        checks = [one for one in all_checks if one.check.service_id in ("", service.definition.id)]
+        status = status_of(checks)
+        shown = list(map(documents.check_of_health, checks))
+        found.append({"AggregatedStatus": status, "Service": _shown(request, service), "Checks": shown})
+    return found
+
+
+REASON = Parameter("reason", "Why, for people")
+ENABLE = Parameter("enable", "Begin or end it", "boolean")
+HASH = Parameter("hash", "Wait until the service differs from the one with this ContentHash")
+TEXT = Parameter("format", "text: only the status")
+
+ENDPOINTS = (
+    Endpoint("GET", "/v1/agent/services", _list, "Services of this host", FILTERED),
+    Endpoint("GET", "/v1/agent/service/{id*}", _one, "One service of this host", BY_SERVICE, (HASH,)),
+    Endpoint(
+        "PUT",
+        "/v1/agent/service/register",
+        _register,
+        "Register a service on this host",
+        BY_SERVICE,
+        (Parameter("replace-existing-checks", "Remove checks that are not in this registration", "boolean"),),
+        takes=ConsulService,
+    ),
+    Endpoint("PUT", "/v1/agent/service/deregister/{id*}", _deregister, "Remove a service of this host", BY_SERVICE),
+    Endpoint(
+        "PUT",
+        "/v1/agent/service/maintenance/{id*}",
+        _maintenance,
+        "Take a service out of discovery, or back",
+        BY_SERVICE,
+        (ENABLE, REASON),
+    ),
+    Endpoint(
+        "GET",
+        "/v1/agent/health/service/name/{name*}",
+        _health_by_name,
+        "Health of a service's instances on this host, also as HTTP status",
+        Access("agent", "service", named="name"),  # whether there is such a service or not
+        (TEXT,),
+    ),
+    Endpoint(
+        "GET",
+        "/v1/agent/health/service/id/{id*}",
+        _health_by_id,
+        "Health of one instance on this host, also as HTTP status",
+        FILTERED,
+        (TEXT,),
+    ),
+)

@@ -1,0 +1,295 @@
+"""/v1/kv: keys and values, and Consul's locks on keys. /v1/coordd/keys: names of keys for the web page.
+
+There may be millions of keys. So pages of names are limited, and so is what the servers look through,
+in steps between which others get their turns.
+"""
+
+from collections.abc import Awaitable, Callable, Sequence
+from functools import wraps
+from typing import Any, TypeAlias
+from urllib.parse import urlencode
+
+import msgspec
+
+from coordd.errors import DeniedError, InvalidError
+from coordd.messages.command import Done, KvDelete, KvDeleteTree, KvPut, LockGrant
+from coordd.messages.query import Keys, KvGet, KvList, KvPair, KvPairs
+from coordd_agent.consul.endpoint import Answer, Endpoint, Json, Outcome, Parameter, Read, Request, Write
+from coordd_agent.consul.errors import HttpError
+from coordd_agent.consul.locks.session import unknown_session
+from coordd_agent.consul.schemas import Key
+from coordd_agent.httpserver.paths import shown
+from coordd_agent.httpserver.reply import INDEX
+
+MAX_VALUE_BYTES = 512 * 1024
+_PART_S = 10.0
+_MAX_UINT64 = (1 << 64) - 1
+_ABSENT = Answer(status=404, content_type="")
+
+_Run: TypeAlias = Callable[[Request], Outcome | Awaitable[Outcome]]
+
+
+def pair(found: KvPair) -> Key:
+    document: Key = {
+        "LockIndex": found.lock_index,
+        "Key": shown(found.key),
+        "Flags": found.flags,
+        "Value": found.value or None,
+        "CreateIndex": found.create_index,
+        "ModifyIndex": found.modify_index,
+    }
+    if found.session:
+        document["Session"] = found.session
+    return document
+
+
+def number(text: str) -> int:
+    """Parse an unsigned 64-bit number. Raises: HttpError."""
+    if not (text.isascii() and text.isdigit()):
+        raise HttpError(400, f'strconv.ParseUint: parsing "{text}": invalid syntax')
+    if (value := int(text[:32])) > _MAX_UINT64:
+        raise HttpError(400, f'strconv.ParseUint: parsing "{text}": value out of range')
+    return value
+
+
+def _key(request: Request) -> str:
+    return request.arguments["key"] or request.first("key")
+
+
+def _by_path(run: _Run) -> _Run:
+    """Let an endpoint take paths with empty parts. If the key `a//b` exists, or some key below it
+    for `recurse` and `keys`, that is meant. Otherwise the client is redirected to `a/b`, as in
+    Consul."""
+
+    async def look(request: Request, moved: Answer) -> Outcome:
+        key, below = _key(request), request.has("recurse") or request.has("keys")
+        try:
+            found = (await request.cluster.read(KvList(key, True, after="") if below else KvGet(key))).value
+        except DeniedError:
+            return moved
+        if not (found.keys if isinstance(found, Keys) else isinstance(found, KvPairs) and found.pairs):
+            return moved
+        outcome = run(request)
+        return outcome if isinstance(outcome, Outcome) else await outcome
+
+    @wraps(run)
+    def run_or_look(request: Request) -> Outcome | Awaitable[Outcome]:
+        return run(request) if request.moved is None else look(request, request.moved)
+
+    return run_or_look
+
+
+# --- reads ------------------------------------------------------------------------------------------------------------
+
+
+@_by_path
+def _get(request: Request) -> Read[Sequence[Key | str]]:
+    key = _key(request)
+    if request.has("keys"):
+        separator = request.first("separator") or request.first("seperator")
+        return Read(KvList(key, True, separator), lambda found: _keys(found, key), fresh=True)
+    if request.has("recurse"):
+        return Read(KvList(key), _pairs, fresh=True)
+    if not key:
+        raise HttpError(400, "Missing key name")
+    return Read(KvGet(key), _raw if request.has("raw") else _pairs, fresh=True)
+
+
+def _pairs(found: KvPairs) -> Json:
+    return [pair(one) for one in found.pairs] or _ABSENT
+
+
+def _keys(found: Keys, prefix: str) -> Json:
+    return [shown(key) for key in found.keys] or ([] if not prefix else _ABSENT)
+
+
+def _raw(found: KvPairs) -> Answer:
+    if not found.pairs:
+        return _ABSENT
+    # `sandbox` keeps a browser from running the value as a web page.
+    return Answer(found.pairs[0].value, content_type="text/plain", headers={"Content-Security-Policy": "sandbox"})
+
+
+# --- writes -----------------------------------------------------------------------------------------------------------
+
+
+@_by_path
+def _put(request: Request) -> Write[bool] | Awaitable[Answer[bool]]:
+    key = _key(request)
+    if not key:
+        raise HttpError(400, "Missing key name")
+    if not request.parameters:
+        return Write(KvPut(key, request.body), _ok)
+    _refuse_two(request, ("cas", "acquire", "release"))
+    flags = number(request.first("flags")) if request.has("flags") else 0
+    cas = number(request.first("cas")) if request.has("cas") else None
+    acquire = request.first("acquire") if request.has("acquire") else None
+    release = request.first("release") if request.has("release") else None
+    if "" in (acquire, release):
+        raise HttpError(400, "missing session")
+    command = KvPut(key, request.body, flags, cas, acquire, release)
+    return _acquire(request, command) if acquire else Write(command, _ok)
+
+
+async def _acquire(request: Request, command: KvPut) -> Answer[bool]:
+    try:
+        return Answer(_ok(await request.cluster.write(command)))
+    except InvalidError as error:
+        if "session" in error.text:
+            raise HttpError(500, unknown_session(command.acquire or "")) from error
+        raise
+
+
+@_by_path
+def _delete(request: Request) -> Write[bool] | Awaitable[Answer[bool]]:
+    key = _key(request)
+    _refuse_two(request, ("cas", "recurse"))
+    if request.has("recurse"):
+        return _delete_tree(request, key, number(request.first("until")) if request.has("until") else 0)
+    if not key:
+        raise HttpError(400, "Missing key name")
+    return Write(KvDelete(key, number(request.first("cas")) if request.has("cas") else None), _ok)
+
+
+async def _delete_tree(request: Request, prefix: str, until: int) -> Answer:
+    """Delete all keys that begin so, some thousand with each command, so that others get their
+    turns. With `until`, keys that were written after this index stay."""
+    while not _ok(await request.cluster.write(KvDeleteTree(prefix, in_parts=True, until=until))):
+        request.cluster.allow(_PART_S)
+    return Answer(True)
+
+
+def _refuse_two(request: Request, names: Sequence[str]) -> None:
+    if len(request.parameters.keys() & names) > 1:
+        raise HttpError(400, "Conflicting flags: " + urlencode(sorted(request.parameters.items()), doseq=True))
+
+
+def _ok(done: Done | LockGrant | Any) -> bool:
+    return isinstance(done, Done) and done.ok
+
+
+_KEY = Parameter("key", "With the path `/v1/kv/`: the key. Browsers and proxies change paths, as where one has `//`")
+_RECURSE = Parameter("recurse", "All keys that begin so", "boolean")
+
+
+# --- names -------------------------------------------------------------------------------------------------------------
+
+
+_SEPARATOR = "/"
+_LAST = "\U0010ffff"
+"""The last character of Unicode: behind a folder's name, it sorts after all keys in the folder."""
+_KEYS, _MOST_KEYS = 500, 50_000
+_MOST_PAGES = 25
+"""A search by `containing` looks at so many pages of keys, of which each has some thousand."""
+
+
+async def _names(request: Request) -> Answer:
+    """Return the first names of keys and folders with a prefix. The keys in a folder are skipped.
+    With `containing`, the servers look through all keys that the token may read, a page with each
+    request, so that others get their turns. `Unsearched` says that some keys were left. Raises:
+    HttpError if a server is too old to search."""
+    limit = min(number(request.first("limit")), _MOST_KEYS) if request.has("limit") else _KEYS
+    text = request.first("containing")
+    query = KvList(request.first("prefix"), True, _SEPARATOR, after="", containing=text)
+    found = await request.cluster.read_as_asked(query)
+    names: dict[str, None] = {}
+    page, pages, unsearched = found.value, 1, False
+    while isinstance(page, Keys):
+        if text and not all(text.lower() in name.lower() for name in page.keys):
+            raise HttpError(501, "servers of this version can't search keys")
+        names.update(dict.fromkeys(page.keys))
+        if not page.next or len(names) > limit:
+            break
+        if text and pages == _MOST_PAGES:
+            unsearched = True
+            break
+        pages += 1
+        last = page.keys[-1] if page.keys else ""
+        after = max(page.next, last + _LAST) if last.endswith(_SEPARATOR) else page.next
+        page = (await request.cluster.read(msgspec.structs.replace(query, after=after))).value
+    keys = list(names)  # names with bytes that are not UTF-8 stay as they are: the page asks for keys by these names
+    shown = {"Keys": keys[:limit], "More": len(keys) > limit} | ({"Unsearched": unsearched} if text else {})
+    return Answer(shown, headers={INDEX: str(max(1, found.index))})
+
+
+async def _count(request: Request) -> Answer:
+    """Count the keys in a folder, up to some hundred thousand. The reply's index tells them from
+    keys that are written later (`until` of DELETE /v1/kv)."""
+    query = KvList(request.first("prefix"), True, after="")
+    found = await request.cluster.read(query)
+    page, count, pages = found.value, 0, 1
+    while isinstance(page, Keys):
+        count += len(page.keys)
+        if not page.next or pages == _MOST_PAGES:
+            break
+        pages += 1
+        page = (await request.cluster.read(msgspec.structs.replace(query, after=page.next))).value
+    more = isinstance(page, Keys) and bool(page.next)
+    return Answer({"Count": count, "More": more}, headers={INDEX: str(max(1, found.index))})
+
+
+ENDPOINTS = (
+    Endpoint(
+        "GET",
+        "/v1/kv/{key*}",
+        _get,
+        "A key, or all keys that begin so",
+        parameters=(
+            _KEY,
+            _RECURSE,
+            Parameter("keys", "Names alone", "boolean"),
+            Parameter("separator", "With `keys`: names up to this text, each once"),
+            Parameter("raw", "The value as it is", "boolean"),
+        ),
+        looks_first=True,
+    ),
+    Endpoint(
+        "PUT",
+        "/v1/kv/{key*}",
+        _put,
+        "Set a key",
+        parameters=(
+            _KEY,
+            Parameter("flags", "A number to keep with the key", "integer"),
+            Parameter("cas", "Only if this is the key's ModifyIndex; 0: if there is no such key", "integer"),
+            Parameter("acquire", "Lock the key with this session"),
+            Parameter("release", "Unlock the key that this session holds"),
+        ),
+        general=True,
+        looks_first=True,
+        body_limit=MAX_VALUE_BYTES,
+        limit_help="https://www.consul.io/docs/agent/options.html#kv_max_value_size",
+    ),
+    Endpoint(
+        "DELETE",
+        "/v1/kv/{key*}",
+        _delete,
+        "Delete a key, or all keys that begin so",
+        parameters=(
+            _KEY,
+            _RECURSE,
+            Parameter("cas", "Only if this is the key's ModifyIndex", "integer"),
+            Parameter("until", "With `recurse`: spare the keys that were written after this index", "integer"),
+        ),
+        general=True,
+        looks_first=True,
+    ),
+    Endpoint(
+        "GET",
+        "/v1/coordd/keys",
+        _names,
+        "Names of keys and folders, the first ones of however many",
+        parameters=(
+            Parameter("prefix", "All that begin so; a folder ends with a slash"),
+            Parameter("containing", "Those that have this text behind the prefix, in upper or lower case"),
+            Parameter("limit", f"At most so many; {_KEYS} if left out", "integer"),
+        ),
+    ),
+    Endpoint(
+        "GET",
+        "/v1/coordd/keys/count",
+        _count,
+        "How many keys begin so",
+        parameters=(Parameter("prefix", "All that begin so; a folder ends with a slash"),),
+    ),
+)

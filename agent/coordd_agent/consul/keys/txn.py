@@ -1,0 +1,162 @@
+"""/v1/txn: operations on keys, nodes, services and checks that take effect together or not at all."""
+
+import re
+from contextlib import suppress
+
+from coordd.client import request_types
+from coordd.errors import CoorddError, request_error
+from coordd.messages.client import Read, ReadResult, Written
+from coordd.messages.command import Done, Failure, Step, Transaction
+from coordd.messages.query import KvPair, ReadTransaction, StepError, Transacted
+from coordd.types import Index
+from coordd_agent.cluster.client import understood
+from coordd_agent.consul.endpoint import Answer, Endpoint, Json, Parameter, Request
+from coordd_agent.consul.errors import HttpError
+from coordd_agent.consul.keys import kv, txn_recovery
+from coordd_agent.consul.keys.operations import Operation, TxnOp, operation
+from coordd_agent.consul.locks.session import unknown_session
+from coordd_agent.consul.parameters import read_options
+from coordd_agent.consul.services import documents
+from coordd_agent.consul.services.documents import check
+from coordd_agent.httpserver.reply import REASON
+from coordd_agent.services.consul_json import JsonError, decode
+
+MOST_OPERATIONS = 128
+MAX_BYTES = 512 * 1024
+_LONGEST_REASON = 1024
+_ATTEMPTS = 3
+_SESSION = re.compile(r"invalid session '(.*)'")
+
+
+async def _txn(request: Request) -> Answer:
+    operations = _operations(request)
+    faults = [{"OpIndex": number, "What": one.fault} for number, one in enumerate(operations) if one.fault]
+    steps = tuple(step for one in operations for step, _ in one.steps) if not faults else ()
+    if not any(one.writes for one in operations):
+        return await _read(request, operations, steps, faults)
+    if faults:
+        return Answer(_failed(faults), 409)
+    if any(step.change is not None for step in steps):
+        done = await _write(request, steps)
+    else:
+        done = request_types.expect((await request.cluster.read(ReadTransaction(steps))).value, Transacted)
+    return Answer(*_document(request, operations, done), headers=_reason(done))
+
+
+async def _write(request: Request, steps: tuple[Step, ...]) -> Transacted:
+    """Commit a transaction and return its results, even if the first response is lost."""
+    for _ in range(_ATTEMPTS):
+        done = request_types.expect(await understood(request.cluster.send, Transaction(steps)), Written).result
+        if isinstance(done, Transacted):
+            return done
+        if isinstance(done, Failure):
+            raise request_error(done.code, done.text)
+        if isinstance(done, Done) and done.ok:
+            return await _recover(request, steps, done.index)
+        # The transaction has failed and changed nothing, so it is safe to run it again for its errors.
+    raise HttpError(500, "the transaction had no effect, but what it showed was lost")
+
+
+async def _recover(request: Request, steps: tuple[Step, ...], committed: Index) -> Transacted:
+    if all(step.look is None for step in steps):
+        return Transacted(committed)
+    results = None
+    with suppress(CoorddError):  # the client must learn that the transaction took effect
+        read = request_types.expect(await request.cluster.request(Read(txn_recovery.query(steps))), ReadResult)
+        changed = committed + 1 if read.filtered else read.index  # the index of a filtered read proves nothing
+        results = txn_recovery.results(steps, committed, request_types.expect(read.value, Transacted), changed)
+    if results is None:
+        raise HttpError(500, "the transaction took effect, but what it showed was lost")
+    return results
+
+
+def _operations(request: Request) -> list[Operation]:
+    try:
+        given = decode(request.body, list[TxnOp]) if request.body.strip() != b"null" else []
+        if len(given) > MOST_OPERATIONS:
+            raise HttpError(413, f"Transaction contains too many operations ({len(given)} > {MOST_OPERATIONS})")
+        return [operation(one) for one in given]
+    except JsonError as error:
+        raise HttpError(400, f"Failed to parse body: {error}") from error
+
+
+async def _read(request: Request, operations: list[Operation], steps: tuple[Step, ...], faults: list[Json]) -> Answer:
+    """Answer a transaction that changes nothing by a query. The document also tells about the read."""
+    options = read_options(request.parameters)
+    body = Read(ReadTransaction(steps), options.consistency, options.max_stale_ms)
+    found = request_types.expect(await request.cluster.request(body), ReadResult)
+    result = Transacted(0) if faults or not isinstance(found.value, Transacted) else found.value
+    document, status = (_failed(faults), 409) if faults else _document(request, operations, result)
+    about = {
+        "Index": 0,
+        "LastContact": found.age_ms,
+        "KnownLeader": found.known_leader,
+        "ConsistencyLevel": "",
+        "NotModified": False,
+        "Backend": 0,
+    }
+    headers = {
+        "X-Consul-KnownLeader": "true" if found.known_leader else "false",
+        "X-Consul-LastContact": str(found.age_ms),
+    }
+    return Answer({**document, **about}, status, headers=headers | _reason(result))
+
+
+def _reason(result: Transacted) -> dict[str, str]:
+    """Return a header with the right that the token lacks, for the first step that was denied."""
+    text = next((one.text for one in result.errors if one.code == "denied"), "")
+    return {REASON: text[:_LONGEST_REASON]} if text else {}
+
+
+def _document(request: Request, operations: list[Operation], result: Transacted) -> tuple[dict[str, Json], int]:
+    steps = [(number, step, text) for number, one in enumerate(operations) for step, text in one.steps]
+    if result.errors:
+        errors: dict[int, str] = {}
+        for error in result.errors:
+            number, _, text = steps[error.step]
+            errors.setdefault(number, _what(error, text))
+        return _failed([{"OpIndex": number, "What": what} for number, what in errors.items()]), 409
+    datacenter = request.agent.datacenter
+    shown: list[tuple[int, Json]] = [
+        *((step, {"KV": kv.pair(one)}) for step, one in result.keys),
+        *((step, {"Node": documents.node(one, datacenter)}) for step, one in result.nodes),
+        *(
+            (step, {"Service": {**documents.service(one), "Tags": one.service.tags or None}})
+            for step, one in result.services
+        ),
+        *((step, {"Check": {**check(one), "ServiceTags": one.service_tags or None}}) for step, one in result.checks),
+    ]
+    there = {step for step, _ in shown}
+    for number, (_, step, _) in enumerate(steps):
+        if step.look is not None and step.look.optional and number not in there:
+            shown.append((number, {"KV": kv.pair(KvPair(step.look.name, b"", 0, 0, 0, 0, 0))}))
+    return {"Results": [one for _, one in sorted(shown, key=lambda pair: pair[0])], "Errors": None}, 200
+
+
+def _failed(errors: list[Json]) -> dict[str, Json]:
+    return {"Results": None, "Errors": errors}
+
+
+def _what(error: StepError, text: str) -> str:
+    if error.code == "denied":
+        return "Permission denied"  # no more, as in Consul: the header of `_reason` has the rest
+    if text:
+        return text
+    return _SESSION.sub(lambda found: unknown_session(found[1]), error.text)
+
+
+ENDPOINTS = (
+    Endpoint(
+        "PUT",
+        "/v1/txn",
+        _txn,
+        "Several operations that take effect together or not at all",
+        parameters=(
+            Parameter("stale", "Any server may answer, if nothing is changed", "boolean"),
+            Parameter("consistent", "The leader asks a majority first, if nothing is changed", "boolean"),
+        ),
+        body_limit=MAX_BYTES,
+        limit_help="https://www.consul.io/docs/agent/options.html#txn_max_req_len",
+        takes=list[TxnOp],
+    ),
+)

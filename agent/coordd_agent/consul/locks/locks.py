@@ -1,0 +1,58 @@
+"""/v1/coordd/locks: who holds which lock, also those taken through Consul's API, and the way to free
+one.
+
+    PUT /v1/coordd/locks/release    {"Name": "app/leader", "Key": true, "Reason": "its host is down"}
+
+The servers judge both with the caller's token, and the holder learns the reason where its client
+can tell it (`coordd/state/locks/forced_release.py`). The answer is false if nobody holds the lock any
+more, as when two operators free it at once.
+"""
+
+import msgspec
+
+from coordd.messages.command import Done
+from coordd.messages.lock import ForceLockRelease, LockGrant
+from coordd.messages.query import ListLocks, LockInfo, Locks
+from coordd_agent.consul.endpoint import Endpoint, Json, Read, Request, Write
+
+
+class _Release(msgspec.Struct, rename="pascal"):
+    name: str
+    reason: str
+    key: bool = False
+    token: int = 0
+
+
+def _list(request: Request) -> Read:
+    return Read(ListLocks(keys=True), _shown)
+
+
+def _shown(found: Locks) -> Json:
+    return [_lock(one) for one in found.locks]
+
+
+def _lock(lock: LockInfo) -> Json:
+    return {
+        "Name": lock.name,
+        "Key": lock.key,
+        "Holder": lock.holder,
+        "HolderName": lock.session_name,
+        "HolderNode": lock.session_node,
+        "Token": lock.token,
+        "Waiters": [waiter.session for waiter in lock.waiters],
+    }
+
+
+def _release(request: Request) -> Write[bool]:
+    given = request.decoded(_Release)
+    return Write(ForceLockRelease(given.name, given.reason, given.token, given.key), _had_holder)
+
+
+def _had_holder(done: Done | LockGrant) -> bool:
+    return isinstance(done, Done) and done.ok
+
+
+ENDPOINTS = (
+    Endpoint("GET", "/v1/coordd/locks", _list, "Locks, and keys locked through Consul's API, with holders and waiters"),
+    Endpoint("PUT", "/v1/coordd/locks/release", _release, "Take a lock from its holder, with a reason", takes=_Release),
+)

@@ -1,0 +1,205 @@
+"""/v1/session: Consul's sessions, which hold locks on keys."""
+
+import re
+import uuid
+
+import msgspec
+
+from coordd.errors import InvalidError, NotFoundError
+from coordd.messages.client import RenewSession
+from coordd.messages.command import CreateSession, DestroySession
+from coordd.messages.query import Catalog, ListSessions, NodeCatalog, SessionInfo, Sessions
+from coordd.services.check_kinds import NODE_CHECK
+from coordd_agent.consul.endpoint import Answer, Endpoint, Read, Request, Write
+from coordd_agent.consul.errors import HttpError
+from coordd_agent.consul.schemas import Identity, Session
+from coordd_agent.services.consul_json import Duration, JsonError, parse_duration
+
+SECOND, MILLISECOND = 10**9, 10**6
+LEAST_TTL_NS, LONGEST_TTL_NS = 10 * SECOND, 86_400 * SECOND
+_LONGEST_NS = (1 << 63) - 1
+"""The longest lock delay that programs in Go can read. Other clients may set a longer one, which
+has the effect of a minute, and is shown as this."""
+_LOOKUP = "failed session lookup: index error: "
+_DELAY_IN_SECONDS = 1000
+"""A lock delay below this number is in seconds, any other in nanoseconds."""
+_UUID_LENGTH, _UUID_HYPHENS = 36, 4
+_NO_NODE = "missing node registration"
+_NOT_NOW = re.compile(f"{_NO_NODE}|missing check .* registration|check .* is in critical state")
+"""Finds errors that may be gone in a moment. They become a 500, so that clients try again."""
+
+
+class _ServiceCheck(msgspec.Struct, rename="pascal"):
+    id: str = msgspec.field(name="ID", default="")
+    namespace: str = ""
+
+
+class _Create(msgspec.Struct, rename="pascal"):
+    node: str | None = None
+    name: str = ""
+    lock_delay: Duration = 15 * SECOND
+    behavior: str = ""
+    ttl: str = msgspec.field(name="TTL", default="")
+    node_checks: list[str] | None = msgspec.field(default_factory=lambda: [NODE_CHECK])
+    checks: list[str] | None = msgspec.field(default_factory=lambda: [NODE_CHECK])
+    """The old name of `node_checks`."""
+    service_checks: list[_ServiceCheck] | None = None
+
+
+async def _create(request: Request) -> Answer[Identity]:
+    wanted = request.decoded(_Create, strict=False) if request.body.strip() else _Create()
+    if wanted.node == "":
+        raise HttpError(400, "Must provide Node")
+    if wanted.behavior not in ("", "release", "delete"):
+        raise HttpError(400, f"Invalid Behavior setting '{wanted.behavior}'")
+    delay = wanted.lock_delay * SECOND if abs(wanted.lock_delay) < _DELAY_IN_SECONDS else wanted.lock_delay
+    session = str(uuid.uuid4())
+    ttl_ms = _ttl(wanted.ttl) // MILLISECOND
+    command = CreateSession(
+        session,
+        wanted.node or request.agent.node,
+        wanted.name,
+        ttl_ms,
+        delay // MILLISECOND,
+        "delete" if wanted.behavior == "delete" else "release",
+        tuple(dict.fromkeys(_node_checks(wanted))),
+        tuple(check.id for check in wanted.service_checks or ()),
+        ttl="" if wanted.ttl == _seconds(ttl_ms) else wanted.ttl,
+    )
+    try:
+        await _write(request, command)
+    except InvalidError as error:
+        if found := _NOT_NOW.match(error.text):
+            raise HttpError(500, found[0][0].upper() + found[0][1:]) from error
+        raise
+    return Answer({"ID": session})
+
+
+async def _write(request: Request, command: CreateSession) -> None:
+    """Create the session. If the node does not exist, its name may be spelled with other upper and
+    lower case letters, and is looked up. Raises: CoorddError."""
+    try:
+        await request.cluster.write(command)
+    except InvalidError as error:
+        if not error.text.startswith(_NO_NODE):
+            raise
+        found = await request.cluster.find(NodeCatalog(command.node), Catalog)
+        spelled = [one.node.node for one in found.entries]
+        if spelled in ([], [command.node]):
+            raise
+        await request.cluster.write(msgspec.structs.replace(command, node=spelled[0]))
+
+
+def _node_checks(wanted: _Create) -> list[str]:
+    """Return the checks from both names of the field. As in Consul, an empty list under one of them
+    means no checks."""
+    if not wanted.checks or not wanted.node_checks:
+        return []
+    return wanted.node_checks if wanted.checks == [NODE_CHECK] else [*wanted.checks, *wanted.node_checks]
+
+
+def _ttl(text: str) -> int:
+    """Return a TTL in nanoseconds, or 0 for none. Raises: HttpError."""
+    try:
+        ttl = parse_duration(text) if text else 0
+    except JsonError as error:
+        raise HttpError(400, f"Session TTL '{text}' invalid: {error}") from error
+    if ttl and not LEAST_TTL_NS <= ttl <= LONGEST_TTL_NS:
+        # Patroni looks for this text in a 500.
+        raise HttpError(500, f"Invalid Session TTL '{ttl}', must be between [10s=24h0m0s]")
+    return ttl
+
+
+def _session(found: SessionInfo) -> Session:
+    return {
+        "ID": found.id,
+        "Name": found.name,
+        "Node": found.node,
+        "LockDelay": max(-_LONGEST_NS, min(found.lock_delay_ms * MILLISECOND, _LONGEST_NS)),
+        "Behavior": found.behavior,
+        "TTL": found.ttl or _seconds(found.ttl_ms),
+        "NodeChecks": found.node_checks,
+        "ServiceChecks": [{"ID": check, "Namespace": ""} for check in found.service_checks] or None,
+        "CreateIndex": found.create_index,
+        "ModifyIndex": found.modify_index,
+    }
+
+
+def _seconds(ttl_ms: int) -> str:
+    """Return a TTL as nearly all clients write it. Only a text that differs from this is stored, to be shown again."""
+    if not ttl_ms:
+        return ""
+    return f"{ttl_ms}ms" if ttl_ms % 1000 else f"{ttl_ms // 1000}s"
+
+
+def _sessions(found: Sessions) -> list[Session]:
+    return [_session(one) for one in found.sessions]
+
+
+def _id(request: Request) -> str:
+    session = request.arguments["id"]
+    if not session:
+        raise HttpError(400, "Missing session")
+    if fault := _fault(session):
+        raise HttpError(400, _LOOKUP + fault, read=True)
+    return session.lower()
+
+
+def unknown_session(session: str) -> str:
+    """Return the error text for a lock with a session that does not exist."""
+    # Patroni looks for this text in a 500.
+    return _LOOKUP + fault if (fault := _fault(session)) else f'invalid session "{session}"'
+
+
+def _fault(identity: str) -> str:
+    """Return what is wrong with a UUID, or "". As in Consul, hyphens may stand anywhere."""
+    digits = identity.replace("-", "")
+    if len(identity) != _UUID_LENGTH:
+        return f"UUID must be {_UUID_LENGTH} characters"
+    if (hyphens := len(identity) - len(digits)) > _UUID_HYPHENS:
+        return f'UUID should have maximum of {_UUID_HYPHENS} "-"; got {hyphens}'
+    if len(digits) % 2:
+        return "Input (without hyphens) must be even length"
+    if wrong := re.search("[^0-9a-fA-F]", digits):
+        return f"Invalid UUID: encoding/hex: invalid byte: U+{ord(wrong[0]):04X} {wrong[0]!r}"
+    return ""
+
+
+def _info(request: Request) -> Read[list[Session]]:
+    return Read(ListSessions(id=_id(request)), _sessions, fresh=True)
+
+
+def _of_node(request: Request) -> Read[list[Session]]:
+    if not (node := request.arguments["node"]):
+        raise HttpError(400, "Missing node name")
+    return Read(ListSessions(node=node), _sessions, fresh=True)
+
+
+def _list(request: Request) -> Read[list[Session]]:
+    return Read(ListSessions(), _sessions, fresh=True)
+
+
+def _destroy(request: Request) -> Write[bool]:
+    return Write(DestroySession(_id(request)), lambda done: True)
+
+
+async def _renew(request: Request) -> Answer[list[Session]]:
+    session = _id(request)
+    known = await request.cluster.find(ListSessions(id=session), Sessions)
+    try:
+        # Ask also if the session can't be seen or has no TTL: the servers judge first whether the caller may renew it.
+        await request.cluster.request(RenewSession(session))
+    except NotFoundError as error:
+        if not known.sessions or known.sessions[0].ttl_ms:
+            raise HttpError(404, f"Session id '{session}' not found") from error
+    return Answer(_sessions(known))
+
+
+ENDPOINTS = (
+    Endpoint("PUT", "/v1/session/create", _create, "Create a session", takes=_Create),
+    Endpoint("PUT", "/v1/session/destroy/{id}", _destroy, "End a session: its locks are released or its keys deleted"),
+    Endpoint("PUT", "/v1/session/renew/{id}", _renew, "Give a session its full TTL again", general=True),
+    Endpoint("GET", "/v1/session/info/{id}", _info, "One session"),
+    Endpoint("GET", "/v1/session/node/{node}", _of_node, "The sessions of a node"),
+    Endpoint("GET", "/v1/session/list", _list, "All sessions"),
+)

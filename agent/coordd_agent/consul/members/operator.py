@@ -1,0 +1,342 @@
+"""/v1/operator: the cluster's servers, their health, and the settings of autopilot."""
+
+import binascii
+from datetime import UTC, datetime, timedelta
+
+import msgspec
+
+from coordd.client import request_types
+from coordd.errors import ConflictError, InvalidError, NotFoundError
+from coordd.messages.autopilot import Autopilot, AutopilotInfo, GetAutopilot, SetAutopilot
+from coordd.messages.client import (
+    ClusterHealth,
+    HealthRequest,
+    RemoveServersRequest,
+    ServerHealth,
+    Servers,
+    ServersRequest,
+    TransferRequest,
+)
+from coordd.messages.command import Done
+from coordd.messages.durations import format_duration
+from coordd.messages.usage import GetUsage, Usage
+from coordd.services.server_instances import CONSUL_VERSION
+from coordd.types import server_name
+from coordd_agent.consul import schemas
+from coordd_agent.consul.endpoint import Access, Answer, Endpoint, Parameter, Request
+from coordd_agent.consul.errors import HttpError
+from coordd_agent.consul.keys.kv import number
+from coordd_agent.services.consul_json import (
+    JsonError,
+    StrictDuration,
+    Unsigned,
+    parse_bool,
+    parse_int,
+)
+
+_READ, _WRITE = Access("cluster", "operator"), Access("cluster", "operator", "write")
+_MS = 10**6
+_NO_KEYRING = "there is no keyring: every server and agent has a key pair of its own"
+
+
+# --- Raft ---------------------------------------------------------------------------------------------------------------
+
+
+async def _configuration(request: Request) -> Answer[schemas.RaftConfiguration]:
+    """Return the servers. With `?stale` this needs no leader, and their last index is 0."""
+    reply = await request.cluster.ask(ServersRequest(), Servers)
+    last: dict[str, int] = {}
+    if not request.has("stale"):
+        last = {one.id: one.last_index for one in (await request.cluster.ask(HealthRequest(), ClusterHealth)).servers}
+    servers: list[schemas.RaftServer] = [
+        {
+            "ID": one.id,
+            "Node": server_name(one.id),
+            "Address": one.raft_address,
+            "Leader": one.leader,
+            "ProtocolVersion": "3",
+            "Voter": one.voter,
+            "LastIndex": last.get(one.id, 0),
+        }
+        for one in reply.servers
+    ]
+    return Answer({"Servers": servers, "Index": 0})
+
+
+async def _remove(request: Request) -> Answer:
+    given = [(kind, request.first(kind)) for kind in ("id", "address") if request.has(kind)]
+    if not given:
+        raise HttpError(
+            400, "Bad request: Must specify either ?id with the server's ID or ?address with IP:port of peer to remove"
+        )
+    if len(given) > 1:
+        raise HttpError(400, "Bad request: Must specify only one of ?id or ?address")
+    ((kind, name),) = given
+    servers = (await request.cluster.ask(ServersRequest(), Servers)).servers
+    found = next((one.id for one in servers if name in (one.id, server_name(one.id), one.raft_address)), None)
+    if found is None:
+        raise HttpError(500, f'{kind} "{name}" was not found in the Raft configuration')
+    await request.cluster.request(RemoveServersRequest((found,)))
+    return Answer(content_type="")
+
+
+async def _transfer(request: Request) -> Answer[schemas.Success]:
+    try:
+        await request.cluster.request(TransferRequest(request.first("id")))
+    except (ConflictError, NotFoundError) as error:
+        raise HttpError(500, error.text) from error
+    return Answer({"Success": True})
+
+
+# --- autopilot ----------------------------------------------------------------------------------------------------------
+
+
+_SINCE_THE_BEGINNING = 1
+"""The index of settings that nobody has changed. Consul writes its first ones at the start."""
+_HIGHEST_INDEX = (1 << 63) - 1
+
+
+class _Settings(msgspec.Struct, rename="pascal"):
+    cleanup_dead_servers: bool = Autopilot().cleanup_dead_servers
+    last_contact_threshold: StrictDuration = Autopilot().last_contact_ms * _MS
+    max_trailing_logs: Unsigned = Autopilot().max_trailing_logs
+    min_quorum: Unsigned = Autopilot().min_quorum
+    server_stabilization_time: StrictDuration = Autopilot().stabilization_ms * _MS
+    redundancy_zone_tag: str = ""
+    disable_upgrade_migration: bool = False
+    upgrade_version_tag: str = ""
+    admit: bool | None = None
+    """A setting that only coordd has. If it is missing, it stays as it is."""
+    create_index: Unsigned = 0
+    modify_index: Unsigned = 0
+
+
+async def _get_settings(request: Request) -> Answer[schemas.AutopilotSettings]:
+    return Answer(_shown(await request.cluster.find(GetAutopilot(), AutopilotInfo)))
+
+
+def _shown(found: AutopilotInfo) -> schemas.AutopilotSettings:
+    settings = found.settings
+    return {
+        "CleanupDeadServers": settings.cleanup_dead_servers,
+        "LastContactThreshold": format_duration(settings.last_contact_ms * _MS),
+        "MaxTrailingLogs": settings.max_trailing_logs,
+        "MinQuorum": settings.min_quorum,
+        "ServerStabilizationTime": format_duration(settings.stabilization_ms * _MS),
+        "RedundancyZoneTag": "",
+        "DisableUpgradeMigration": settings.disable_upgrade_migration,
+        "UpgradeVersionTag": "",
+        "Admit": found.admit,
+        "CreateIndex": found.create_index or _SINCE_THE_BEGINNING,
+        "ModifyIndex": found.modify_index or _SINCE_THE_BEGINNING,
+    }
+
+
+async def _set_settings(request: Request) -> Answer[bool]:
+    given = request.decoded(_Settings, "Bad request: Error parsing autopilot config")
+    if given.redundancy_zone_tag or given.upgrade_version_tag:
+        raise HttpError(
+            400, "Bad request: a server's zone and version are no tags: it tells them itself (`zone` in its file)"
+        )
+    index = _cas(request)
+    settings = Autopilot(
+        given.cleanup_dead_servers,
+        given.last_contact_threshold // _MS,
+        given.max_trailing_logs,
+        given.min_quorum,
+        given.server_stabilization_time // _MS,
+        given.disable_upgrade_migration,
+    )
+    try:
+        done = await request.cluster.write(SetAutopilot(settings, index, given.admit))
+    except InvalidError as error:
+        raise HttpError(400, f"Bad request: Error parsing autopilot config: {error.text}") from error
+    return Answer(isinstance(done, Done) and done.ok)
+
+
+def _cas(request: Request) -> int | None:
+    """Return the index that the settings must have, or None if any will do. Raises: HttpError."""
+    if not request.has("cas"):
+        return None
+    try:
+        index = min(number(request.first("cas")), _HIGHEST_INDEX)
+    except HttpError as error:
+        raise HttpError(400, f"Bad request: Error parsing cas value: {error.text}") from error
+    return 0 if index == _SINCE_THE_BEGINNING else index
+
+
+def _one(one: ServerHealth) -> schemas.AnyServer:
+    """Return the fields of a server that both reports have."""
+    since = datetime.now(UTC) - timedelta(milliseconds=one.stable_ms)
+    return {
+        "ID": one.id,
+        "Name": server_name(one.id),
+        "Address": one.raft_address,
+        "Version": CONSUL_VERSION,
+        "LastContact": format_duration(one.contact_ms * _MS),
+        "LastTerm": one.last_term,
+        "LastIndex": one.last_index,
+        "Healthy": one.healthy,
+        "StableSince": since.isoformat(timespec="seconds").replace("+00:00", "Z"),
+    }
+
+
+async def _show_health(request: Request) -> Answer[schemas.ServersHealth]:
+    found = await request.cluster.ask(HealthRequest(), ClusterHealth)
+    servers: list[schemas.HealthOfServer] = [
+        {**_one(one), "SerfStatus": _status(one), "Leader": one.leader, "Voter": one.voter} for one in found.servers
+    ]
+    document: schemas.ServersHealth = {
+        "Healthy": found.healthy,
+        "FailureTolerance": found.failure_tolerance,
+        "Servers": servers,
+    }
+    return Answer(document, 200 if found.healthy else 429)
+
+
+def _status(one: ServerHealth) -> str:
+    return "alive" if one.healthy else "failed"
+
+
+async def _show_state(request: Request) -> Answer[schemas.ServersState]:
+    found = await request.cluster.ask(HealthRequest(), ClusterHealth)
+    servers: dict[str, schemas.StateOfServer] = {
+        one.id: {
+            **_one(one),
+            "NodeStatus": _status(one),
+            "Status": "leader" if one.leader else "voter" if one.voter else "non-voter",
+            "NodeType": "voter",
+            "Meta": {},
+        }
+        for one in found.servers
+    }
+    return Answer(
+        {
+            "Healthy": found.healthy,
+            "FailureTolerance": found.failure_tolerance,
+            "OptimisticFailureTolerance": found.failure_tolerance,
+            "Servers": servers,
+            "Leader": next((one.id for one in found.servers if one.leader), ""),
+            "Voters": [one.id for one in found.servers if one.voter],
+        }
+    )
+
+
+async def _usage(request: Request) -> Answer[schemas.UsageReport]:
+    found = await request.cluster.read(GetUsage())
+    usage = request_types.expect(found.value, Usage)
+    counts: schemas.UsageOfDatacenter = {
+        "Nodes": usage.nodes,
+        "Services": usage.services,
+        "ServiceInstances": usage.instances,
+        "ConnectServiceInstances": {kind: usage.mesh_instances.get(kind, 0) for kind in _MESH_KINDS},
+        "BillableServiceInstances": usage.instances - sum(usage.mesh_instances.values()),
+    }
+    return Answer(
+        {
+            "Usage": {request.agent.datacenter: counts},
+            "Index": found.index,
+            "LastContact": found.age_ms,
+            "KnownLeader": found.known_leader,
+        }
+    )
+
+
+# --- keyring ------------------------------------------------------------------------------------------------------------
+
+
+_MOST_RELAYS = 5
+
+
+class _Key(msgspec.Struct, rename="pascal"):
+    key: str = ""
+
+
+def _keyring(request: Request) -> Answer:
+    """Refuse the request: each server and agent has a key pair of its own. Wrong parameters get
+    Consul's errors first."""
+    key = request.decoded(_Key, "Bad request: Request decode failed").key if request.method != "GET" else ""
+    if fault := _relay_fault(request.first("relay-factor")) or _local_fault(request):
+        raise HttpError(400, f"Bad request: {fault}")
+    _demand_base64(request, key)
+    raise HttpError(500, _NO_KEYRING)
+
+
+def _relay_fault(factor: str) -> str:
+    try:
+        relays = parse_int(factor or "0")
+    except JsonError as error:
+        return f"Error parsing relay factor: {error}"
+    if not 0 <= relays <= _MOST_RELAYS:
+        return f"Invalid relay-factor: Relay factor must be in range: [0, {_MOST_RELAYS}]"
+    return ""
+
+
+def _local_fault(request: Request) -> str:
+    try:
+        local = parse_bool(request.first("local-only") or "false")
+    except JsonError as error:
+        return f"Error parsing local-only: {error}"
+    if local and request.method != "GET":
+        return "Invalid use of local-only: local-only can only be set for list requests"
+    return ""
+
+
+def _demand_base64(request: Request, key: str) -> None:
+    try:
+        binascii.a2b_base64(key, strict_mode=True)
+    except ValueError as error:
+        fault = f"illegal base64 data at input byte {len(key) // 4 * 4}"
+        text = f"2 errors occurred:\n\t* WAN error: {fault}\n\t* {request.agent.datacenter} (LAN) error: {fault}\n\n"
+        raise HttpError(500, text) from error
+
+
+_MESH_KINDS = (
+    "api-gateway",
+    "connect-native",
+    "connect-proxy",
+    "ingress-gateway",
+    "mesh-gateway",
+    "terminating-gateway",
+)
+_CAS = Parameter("cas", "Only if this is the present ModifyIndex", "integer")
+
+_KEYS = Access("agent", "keyring", "write")
+
+ENDPOINTS = (
+    Endpoint("GET", "/v1/operator/raft/configuration", _configuration, "The servers of the cluster", _READ),
+    Endpoint(
+        "DELETE",
+        "/v1/operator/raft/peer",
+        _remove,
+        "Remove a server",
+        _WRITE,
+        parameters=(Parameter("id", "The server's id or name"), Parameter("address", "Or its Raft address")),
+    ),
+    Endpoint(
+        "POST",
+        "/v1/operator/raft/transfer-leader",
+        _transfer,
+        "Let another server lead",
+        _WRITE,
+        parameters=(Parameter("id", "Which one; else the best"),),
+    ),
+    Endpoint("GET", "/v1/operator/autopilot/configuration", _get_settings, "When a server counts as healthy or dead"),
+    Endpoint(
+        "PUT",
+        "/v1/operator/autopilot/configuration",
+        _set_settings,
+        "Set when a server counts as healthy or dead",
+        parameters=(_CAS,),
+        takes=_Settings,
+    ),
+    Endpoint(
+        "GET", "/v1/operator/autopilot/health", _show_health, "How the servers do: 429 if one is not healthy", _READ
+    ),
+    Endpoint("GET", "/v1/operator/autopilot/state", _show_state, "The same with each server's part", _READ),
+    Endpoint("GET", "/v1/operator/usage", _usage, "How many nodes, services and instances there are"),
+    Endpoint("GET", "/v1/operator/keyring", _keyring, "There is none", Access("agent", "keyring")),
+    Endpoint("POST", "/v1/operator/keyring", _keyring, "There is none", _KEYS, takes=_Key),
+    Endpoint("PUT", "/v1/operator/keyring", _keyring, "There is none", _KEYS, takes=_Key),
+    Endpoint("DELETE", "/v1/operator/keyring", _keyring, "There is none", _KEYS, takes=_Key),
+)

@@ -1,0 +1,185 @@
+"""/v1/status and /v1/coordd: the servers with their progress, agents with their versions, and readiness.
+
+What Consul's API does not have begins with coordd's name, so that it never hides an endpoint of Consul.
+"""
+
+import asyncio
+import contextlib
+from collections.abc import Sequence
+
+from coordd.errors import BusyError, CoorddError, NoLeaderError, TimedOutError
+from coordd.messages.client import (
+    ClusterHealth,
+    HealthRequest,
+    Info,
+    InfoRequest,
+    PeerInfo,
+    ServerHealth,
+    ServerInfo,
+    Servers,
+    ServersRequest,
+)
+from coordd.messages.metrics_history import Sample
+from coordd.messages.query import ListNodes, Nodes
+from coordd.types import server_name
+from coordd_agent.consul.endpoint import Access, Answer, Endpoint, Json, Read, Request
+from coordd_agent.consul.metrics import figures_of_servers
+
+VERSION_S = 0.3
+_LEADER_S = 3.0
+"""Time for the leader to answer. After that each server is asked by itself."""
+
+
+async def _servers(request: Request) -> Answer:
+    try:
+        async with asyncio.timeout(_LEADER_S):
+            return await _told_by_leader(request)
+    except (NoLeaderError, TimedOutError, TimeoutError):
+        return await _without_leader(request)
+
+
+async def _told_by_leader(request: Request) -> Answer:
+    """Return the servers as the leader sees them, with their progress. Raises: NoLeaderError."""
+    servers = (await request.cluster.ask(ServersRequest(), Servers)).servers
+    leader = next((one for one in servers if one.leader), None)
+    if leader is None:
+        raise NoLeaderError("no server leads")
+    info = await request.cluster.ask(InfoRequest(history=True), Info, server=leader.client_address)
+    health, versions = await asyncio.gather(_health(request), _versions(request, servers))
+    peers = {peer.id: peer for peer in info.peers}
+    states = {one.id: one for one in health.servers}
+    return Answer(
+        {
+            "Servers": [
+                _server(one, peers.get(one.id), states.get(one.id)) | {"Version": version}
+                for one, version in zip(servers, versions, strict=True)
+            ],
+            "Leader": info.figures,
+            "FailureTolerance": health.failure_tolerance,
+            "Advice": health.advice,
+            "History": [_sample(one) for one in info.history],
+        }
+    )
+
+
+async def _without_leader(request: Request) -> Answer:
+    """Return the servers that the agent knows, with what each says about itself. `Leader` is empty."""
+    servers, figures = request.agent.servers, await figures_of_servers(request)
+    rows, missing = [], []
+    for server, known in zip(servers, figures, strict=True):
+        row = _server(server, None, None) | {
+            "Leader": False,
+            "Healthy": known["up"],
+            "Version": known.get("version", ""),
+        }
+        if known["up"]:
+            row |= {"Match": known["last_index"], "ContactMs": 0}
+        else:
+            missing.append(row["Name"])
+        rows.append(row)
+    voters = [row["Healthy"] for row in rows if row["Voter"]]
+    advice = (
+        f"No server leads. That takes {len(voters) // 2 + 1} of {len(voters)} voters, and {sum(voters)} can be reached"
+    )
+    advice += f"; missing: {', '.join(missing)}." if missing else ": an election may be under way."
+    return Answer({"Servers": rows, "Leader": {}, "FailureTolerance": 0, "Advice": [advice], "History": []})
+
+
+async def _versions(request: Request, servers: Sequence[ServerInfo]) -> list[str]:
+    """Return each server's version, or "" if it does not answer within 0.3 s: the page waits."""
+
+    async def ask(address: str) -> str:
+        with contextlib.suppress(CoorddError, TimeoutError):
+            async with asyncio.timeout(VERSION_S):
+                info = await request.cluster.ask(InfoRequest(), Info, server=address)
+                return str(info.figures.get("version", ""))
+        return ""
+
+    return await asyncio.gather(*(ask(one.client_address) for one in servers))
+
+
+async def _health(request: Request) -> ClusterHealth:
+    """Return the servers' health, which a leader that was just elected does not know yet."""
+    try:
+        return await request.cluster.ask(HealthRequest(), ClusterHealth)
+    except (BusyError, NoLeaderError):
+        return ClusterHealth(False, 0, ())
+
+
+def _sample(one: Sample) -> Json:
+    return {
+        "AgeMs": one.age_ms,
+        "LastIndex": one.last_index,
+        "Term": one.term,
+        "WriteP50Ms": round(one.write_p50_ms, 1),
+        "WriteP99Ms": round(one.write_p99_ms, 1),
+    }
+
+
+def _server(server: ServerInfo, peer: PeerInfo | None, health: ServerHealth | None) -> Json:
+    shown = {
+        "Name": server_name(server.id),
+        "ID": server.id,
+        "Address": server.raft_address,
+        "ClientAddress": server.client_address,
+        "Voter": server.voter,
+        "Leader": server.leader,
+    }
+    if peer is not None:
+        shown |= {"Match": peer.match, "ContactMs": peer.contact_ms, "Level": peer.level}
+        shown["DiskFull"] = peer.priority == -1
+    if health is not None:
+        shown |= {"Healthy": health.healthy, "Standby": health.standby, "Zone": health.zone}
+    return shown
+
+
+def _agents(request: Request) -> Read:
+    return Read(ListNodes(), _show_agents)
+
+
+def _show_agents(found: Nodes) -> Json:
+    versions = {one.node: one.later.get("agent_version") for one in found.nodes}
+    return [{"Name": name, "Version": version} for name, version in versions.items() if version]
+
+
+# --- addresses ---------------------------------------------------------------------------------------------------------
+
+
+_OPEN = Access("anybody", why="every client needs the servers' addresses")
+
+
+async def _known_servers(request: Request) -> tuple[ServerInfo, ...]:
+    return (await request.cluster.ask(ServersRequest(), Servers)).servers
+
+
+async def _leader(request: Request) -> Answer[str]:
+    return Answer(next((one.raft_address for one in await _known_servers(request) if one.leader), ""))
+
+
+async def _peers(request: Request) -> Answer[list[str]]:
+    return Answer([one.raft_address for one in await _known_servers(request) if one.voter])
+
+
+async def _ready(request: Request) -> Answer[str]:
+    syncer = request.agent.local.syncer
+    if not syncer.is_taken_in:
+        return Answer("the cluster has not taken this agent in yet: the agent's log says why", status=503)
+    # An agent that restarts while no server is reachable stays ready: it answers from its cache.
+    if syncer.was_held and request.agent.figures().get("etcd_ready") is False:
+        return Answer("the cluster has not enabled the key history for etcd's API yet", status=503)
+    return Answer("ready")
+
+
+ENDPOINTS = (
+    Endpoint("GET", "/v1/coordd/servers", _servers, "Servers with their progress, and the leader's figures"),
+    Endpoint("GET", "/v1/coordd/agents", _agents, "Agents with their versions"),
+    Endpoint(
+        "GET",
+        "/v1/coordd/ready",
+        _ready,
+        "Whether the cluster has taken this agent in",
+        Access("anybody", why="probes have no token, and learn nothing else"),
+    ),
+    Endpoint("GET", "/v1/status/leader", _leader, "Address of the server that leads", _OPEN, general=True),
+    Endpoint("GET", "/v1/status/peers", _peers, "Addresses of the voting servers", _OPEN, general=True),
+)

@@ -1,0 +1,250 @@
+"""Metrics of agent and servers (/metrics and /v1/agent/metrics), and service instances as targets
+for Prometheus.
+
+The metrics are the figures of `coordctl info`, read when somebody asks for them. Names and units
+follow Prometheus: seconds instead of milliseconds, and 0 and 1 for no and yes. Texts become the
+labels of one metric `…_info`.
+"""
+
+import asyncio
+from collections.abc import AsyncGenerator, Iterable, Iterator, Mapping
+from datetime import UTC, datetime
+
+import msgspec
+from prometheus_client import CollectorRegistry
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+from prometheus_client.exposition import CONTENT_TYPE_LATEST, generate_latest
+
+from coordd.errors import CoorddError, DeniedError
+from coordd.messages.client import Info, InfoRequest
+from coordd.messages.query import HealthEntry, ListServices, ServiceNames
+from coordd.messages.results import status_of
+from coordd.types import server_name
+from coordd_agent.consul.endpoint import Answer, Endpoint, Json, Parameter, Request
+from coordd_agent.consul.errors import HttpError
+from coordd_agent.consul.host.access import READ, while_allowed
+from coordd_agent.consul.services.selection import NODE_META, TAG, has_meta, has_tags, instances_of, node_meta
+
+COUNTERS = frozenset(
+    f"dns_{name}"
+    for name in ("queries", "packed_hits", "built", "nxdomain", "servfail", "dropped", "passed_on", "failed")
+) | {"refusals"}
+MOST_SERVICES = 10_000
+STREAM_S = 10.0
+"""Time between two summaries in a stream, as in Consul."""
+SERVER_S = 1.0
+"""Time for a server to answer. Prometheus gives up after 10 s, and would have no figures of any."""
+
+Figures = Mapping[str, str | int | float | bool]
+
+
+_ALSO = {"oldest_entry_age_s": ("oldest_entry_age_seconds", 1), "tick_late_ms_max": ("tick_late_max_seconds", 1000)}
+"""Further names of figures, with the number by which they are divided there. Their first name or
+unit is not what Prometheus recommends, and stays for those who use it."""
+_NO_LABELS = frozenset(("state_digest",))
+"""Texts that are left out of `…_info`. They change with each write, and each value would begin a
+new time series."""
+
+
+def _gauges(name: str, value: int | float | bool) -> Iterator[tuple[str, float]]:
+    """Return a figure as metrics in base units. A time of -1 ms means "never", and becomes NaN."""
+    if name.endswith("_ms"):
+        yield name.removesuffix("_ms") + "_seconds", value / 1000 if value >= 0 else float("nan")
+        return
+    yield name, float(value)
+    if name in _ALSO:
+        other, divisor = _ALSO[name]
+        yield other, value / divisor
+
+
+def _limit_refusals(prefix: str, figures: Figures) -> CounterMetricFamily | None:
+    """Return an agent's refusals as one counter with the label `limit`, or None if there were none."""
+    family = CounterMetricFamily(f"{prefix}_limit_refusals", "Requests refused at each limit", labels=["limit"])
+    for name, value in figures.items():
+        if name.startswith("limit_refusals."):
+            family.add_metric([name.removeprefix("limit_refusals.")], float(value))
+    return family if family.samples else None
+
+
+def exposition(prefix: str, sources: Mapping[str, Figures], label: str = "") -> bytes:
+    """Return figures in Prometheus' text format. `sources` has them by the value of `label`."""
+    labels = [label] if label else []
+    found: dict[str, GaugeMetricFamily | CounterMetricFamily] = {}
+    for source, figures in sources.items():
+        own = [source] if label else []
+        for given, value in figures.items():
+            if isinstance(value, str) or "." in given:  # one for each cached view would be too many
+                continue
+            kind = CounterMetricFamily if given in COUNTERS else GaugeMetricFamily
+            for name, number in _gauges(given, value):
+                family = found.get(name)
+                if family is None:
+                    family = found[name] = kind(f"{prefix}_{name}", f"See {given} of coordctl info", labels=labels)
+                family.add_metric(own, number)
+        if refusals := _limit_refusals(prefix, figures):
+            found[refusals.name] = refusals
+        texts = {
+            name: value
+            for name, value in figures.items()
+            if isinstance(value, str) and "." not in name and name not in _NO_LABELS
+        }
+        info = found.setdefault("info", GaugeMetricFamily(f"{prefix}_info", "What figures can't say"))
+        info.add_sample(f"{prefix}_info", {**dict(zip(labels, own, strict=True)), **texts}, 1.0)
+
+    class _Found:
+        def collect(self) -> Iterable[Metric]:
+            return found.values()
+
+    registry = CollectorRegistry(auto_describe=False)
+    registry.register(_Found())
+    return generate_latest(registry)
+
+
+def _text(content: bytes) -> Answer:
+    return Answer(content, content_type=CONTENT_TYPE_LATEST)
+
+
+def _metrics(request: Request) -> Answer:
+    return _text(exposition("coordd_agent", {"": request.agent.figures()}))
+
+
+def _scrapes(accept: str) -> bool:
+    """Return whether the header `Accept` asks for Prometheus' format, in one of Consul's ways."""
+    for one in accept.lower().split(","):
+        kind, *parameters = (part.strip() for part in one.split(";"))
+        if kind == "application/openmetrics-text" or (kind == "text/plain" and parameters[:1] == ["version=0.4.0"]):
+            return True
+    return False
+
+
+def _agent_metrics(request: Request) -> Answer:
+    """Return the metrics as Consul's JSON, or in Prometheus' format if the request asks for that."""
+    if request.first("format") == "prometheus" or _scrapes(request.headers.get("accept", "")):
+        return _metrics(request)
+    return Answer(_summary(request.agent.figures()))
+
+
+def _summary(all_figures: Figures) -> Json:
+    figures = [(name, value) for name, value in all_figures.items() if not isinstance(value, str)]
+    gauges: list[Json] = []
+    counters: list[Json] = []
+    for name, value in figures:
+        if name in COUNTERS or name.startswith("limit_refusals."):
+            counters.append({"Name": f"coordd.agent.{name}", "Count": value, "Sum": value, "Labels": {}})
+        else:
+            gauges.append({"Name": f"coordd.agent.{name}", "Value": float(value), "Labels": {}})
+    now = datetime.now(UTC).strftime("%Y-%m-%d %H:%M:%S +0000 UTC")
+    return {"Timestamp": now, "Gauges": gauges, "Points": [], "Counters": counters, "Samples": []}
+
+
+def _stream(request: Request) -> Answer:
+    """Send a summary every 10 s. `consul debug` collects metrics in this way."""
+
+    async def summaries() -> AsyncGenerator[bytes]:
+        while True:
+            yield msgspec.json.encode(_summary(request.agent.figures())) + b"\n"
+            await asyncio.sleep(STREAM_S)
+
+    return Answer(while_allowed(request, summaries()))
+
+
+async def _servers(request: Request) -> Answer:
+    """Return the metrics of all servers, which have no HTTP port."""
+    names = [server_name(one.id) for one in request.agent.servers]
+    return _text(exposition("coordd", dict(zip(names, await figures_of_servers(request), strict=True)), label="name"))
+
+
+async def figures_of_servers(request: Request) -> list[Figures]:
+    """Return the figures of each server. If one does not answer in time, its only figure is `up`."""
+
+    async def ask(address: str) -> Figures:
+        try:
+            async with asyncio.timeout(SERVER_S):
+                info = await request.cluster.ask(InfoRequest(), Info, server=address)
+        except DeniedError:  # the other servers would deny it too
+            raise
+        except (CoorddError, TimeoutError):
+            return {"up": False}
+        return {"up": True, **info.figures}
+
+    return await asyncio.gather(*(ask(one.client_address) for one in request.agent.servers))
+
+
+# --- targets ------------------------------------------------------------------------------------------------------------
+
+
+async def _targets(request: Request) -> Answer:
+    """Return instances for `http_sd_configs`, with the labels that `consul_sd_configs` gives them."""
+    names = request.parameters.get("service") or await _all_services(request)
+    wanted = node_meta(request)
+    return Answer(
+        [
+            _target(entry, request.agent.datacenter)
+            for entries in (await instances_of(request.cluster, names)).values()
+            for entry in entries
+            if entry.service.service.port
+            and has_meta(entry.node.meta, wanted)
+            and has_tags(entry.service.service, request)
+        ]
+    )
+
+
+async def _all_services(request: Request) -> list[str]:
+    names = [name for name, _ in (await request.cluster.find(ListServices(), ServiceNames)).services]
+    if len(names) > MOST_SERVICES:
+        raise HttpError(400, f"there are more than {MOST_SERVICES} services: name some with ?service=")
+    return names
+
+
+def _target(entry: HealthEntry, datacenter: str) -> Json:
+    one = entry.service.service
+    address = one.address or entry.node.address
+    host = f"[{address}]" if ":" in address else address
+    return {"targets": [f"{host}:{one.port}"], "labels": dict(_labels(entry, datacenter))}
+
+
+def _labels(entry: HealthEntry, datacenter: str) -> Iterator[tuple[str, str]]:
+    one, node = entry.service.service, entry.node
+    yield "__meta_consul_address", node.address
+    yield "__meta_consul_dc", datacenter
+    yield "__meta_consul_health", status_of(entry.checks)
+    yield "__meta_consul_node", node.node
+    yield "__meta_consul_service", one.name
+    yield "__meta_consul_service_address", one.address
+    yield "__meta_consul_service_id", one.id
+    yield "__meta_consul_service_port", str(one.port)
+    yield "__meta_consul_tags", f",{','.join(one.tags)},"
+    for kind, values in (
+        ("metadata", node.meta),
+        ("service_metadata", one.meta),
+        ("tagged_address", node.tagged_addresses),
+        ("service", {name: value for name, value in entry.service.later.items() if isinstance(value, str)}),
+    ):
+        for name, value in values.items():
+            yield f"__meta_consul_{kind}_{_label_name(name)}", value
+
+
+def _label_name(name: str) -> str:
+    return "".join(one if one.isascii() and one.isalnum() else "_" for one in name)
+
+
+ENDPOINTS = (
+    Endpoint("GET", "/metrics", _metrics, "Figures of this agent for Prometheus", READ),
+    Endpoint("GET", "/metrics/servers", _servers, "Figures of the cluster's servers for Prometheus"),
+    Endpoint(
+        "GET",
+        "/v1/agent/metrics",
+        _agent_metrics,
+        "Figures of this agent",
+        READ,
+        parameters=(Parameter("format", "`prometheus` for Prometheus' text format"),),
+    ),
+    Endpoint("GET", "/v1/agent/metrics/stream", _stream, "The same again and again, one JSON object a line", READ),
+    Endpoint(
+        "GET",
+        "/v1/coordd/http_sd",
+        _targets,
+        "Service instances as targets for Prometheus' `http_sd_configs`",
+        parameters=(Parameter("service", "Only this service", repeated=True), TAG, NODE_META),
+    ),
+)

@@ -1,0 +1,70 @@
+"""/v1/coordd/request: the protocol of `coordd.client` over HTTP, where the agent's socket is out of
+reach."""
+
+from typing import cast
+
+from coordd.errors import CoorddError, TransportError
+from coordd.messages.client import (
+    AgentBeat,
+    Credit,
+    Info,
+    InfoRequest,
+    Keepalive,
+    Reply,
+    ReplyBody,
+    Subscribe,
+    Unsubscribe,
+)
+from coordd.messages.codec import MAX_COMMAND_BYTES, encode_reply
+from coordd.messages.local import LocalRequest, RegisterService, TraceQuestion, decode_local_request
+from coordd.messages.value_count import MOST_VALUES, has_too_many_values
+from coordd_agent.cluster.relay import error_reply
+from coordd_agent.consul.endpoint import Answer, Endpoint, Request
+from coordd_agent.consul.errors import HttpError
+from coordd_agent.consul.host.access import READ
+
+PATH = "/v1/coordd/request"
+LONGEST_S = 900.0
+_BOUND = (Subscribe, Credit, Unsubscribe, Keepalive, AgentBeat)
+"""Requests that can't come over HTTP: they belong to a lasting connection, or to an agent."""
+
+
+async def _request(request: Request) -> Answer:
+    if has_too_many_values(request.body):
+        raise HttpError(400, f"more than {MOST_VALUES} values in one request")
+    try:
+        asked = decode_local_request(request.body)
+    except TransportError as error:
+        raise HttpError(400, str(error)) from error
+    if isinstance(asked.body, _BOUND):
+        raise HttpError(400, f"{type(asked.body).__name__} can't be asked for over HTTP")
+    try:
+        reply = await _reply(request, asked)
+    except CoorddError as error:
+        reply = error_reply(error)
+    return Answer(encode_reply(Reply(asked.id, reply)), content_type="application/octet-stream")
+
+
+async def _reply(request: Request, asked: LocalRequest) -> ReplyBody:
+    """Answer the request inside. Raises: RequestError."""
+    request.cluster.allow(min(max(0, asked.budget_ms) / 1000, LONGEST_S))
+    # The agent's socket does not ask for this right: only the agent's own user can open it, who may read all this.
+    if isinstance(asked.body, InfoRequest | TraceQuestion):
+        READ.demand(await request.cluster.authorizer(), request)
+    if isinstance(asked.body, RegisterService):
+        await request.cluster.authorizer()  # first, so that only valid tokens learn about settings
+        request.agent.local.demand_for_http(asked.body.checks)
+    if isinstance(asked.body, InfoRequest):
+        return Info(cast(dict[str, str | int | float | bool], dict(request.agent.figures())))
+    return await request.cluster.request(asked.body)
+
+
+ENDPOINTS = (
+    Endpoint(
+        "POST",
+        PATH,
+        _request,
+        "A request of `coordd.client`, in its own form",
+        body_limit=MAX_COMMAND_BYTES + 64 * 1024,
+    ),
+)

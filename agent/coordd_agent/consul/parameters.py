@@ -1,0 +1,124 @@
+"""Parses the query string, and the general parameters of reads: blocking, consistency and cache."""
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from urllib.parse import unquote_plus
+
+from coordd.messages.client import Consistency
+from coordd_agent.consul.errors import HttpError
+from coordd_agent.httpserver.paths import KEEP_BYTES, has_broken_escape
+from coordd_agent.services.consul_json import JsonError, parse_duration, parse_int
+
+MAX_PARAMETERS = 256
+DEFAULT_WAIT_S, LONGEST_WAIT_S = 300.0, 600.0
+_HIGHEST_INDEX, _MAX_UINT64 = (1 << 63) - 1, (1 << 64) - 1
+_DIGITS = 20
+_OF_KEYS = frozenset(("key", "prefix"))
+"""Parameters that name keys, which may contain any bytes."""
+
+Parameters = Mapping[str, Sequence[str]]
+
+
+def parse_query(raw: bytes) -> dict[str, list[str]]:
+    """Return the values of each parameter. `?name` has the values `[""]`. Raises: HttpError."""
+    if not raw:
+        return {}
+    if has_broken_escape(raw):
+        raise HttpError(500, "")
+    parts = raw.decode("latin-1").split("&")
+    if len(parts) > MAX_PARAMETERS:
+        raise HttpError(400, f"more than {MAX_PARAMETERS} parameters")
+    found: dict[str, list[str]] = {}
+    for part in parts:
+        if part:
+            name, _, value = part.partition("=")
+            found.setdefault(_decoded(name), []).append(_decoded(value, KEEP_BYTES if name in _OF_KEYS else "replace"))
+    return found
+
+
+def _decoded(text: str, errors: str = "replace") -> str:
+    if text.isascii() and "%" not in text and "+" not in text:
+        return text
+    return unquote_plus(text.encode("latin-1").decode(errors=errors), errors=errors)
+
+
+@dataclass(frozen=True, slots=True)
+class ReadOptions:
+    consistency: Consistency = "default"
+    max_stale_ms: int = 0
+    index: int = 0
+    """If it is above 0, the read waits until the data has a higher index."""
+    wait_s: float = DEFAULT_WAIT_S
+    cached: bool = False
+    max_age_s: float = math.inf
+    """The greatest age of an answer from the cache."""
+
+
+DEFAULT_READ = ReadOptions()
+
+
+def read_options(parameters: Parameters, cache_control: str = "") -> ReadOptions:
+    """Raises: HttpError for the first wrong parameter, in the order in which Consul checks them."""
+    if not parameters.keys() & _READING:
+        if cache_control:
+            cache_age(cache_control)
+        return DEFAULT_READ
+    level, max_stale_ms = consistency(parameters)
+    max_age_s = cache_age(cache_control) if cache_control else math.inf
+    index, wait_s = waiting(parameters)
+    return ReadOptions(level, max_stale_ms, index, wait_s, "cached" in parameters, max_age_s)
+
+
+def consistency(parameters: Parameters) -> tuple[Consistency, int]:
+    """Return the level, and the greatest age of the state in ms, or 0 for any. Raises: HttpError."""
+    max_stale = _first(parameters, "max_stale")
+    max_stale_s = _duration(parameters, "max_stale", f'Invalid max_stale value "{max_stale}"')
+    stale, consistent = "stale" in parameters or max_stale_s > 0, "consistent" in parameters
+    for given, name in ((stale, "stale"), ("cached" in parameters, "cached")):
+        if given and consistent:
+            raise HttpError(400, f"Cannot specify ?{name} with ?consistent, conflicting semantics.")
+    return "stale" if stale else "consistent" if consistent else "default", int(max_stale_s * 1000)
+
+
+def waiting(parameters: Parameters) -> tuple[int, float]:
+    """Return the index to wait for, and how many seconds to wait at most. Raises: HttpError."""
+    wait_s = _duration(parameters, "wait", "Invalid wait time")
+    index = _first(parameters, "index")
+    if index and not (index.isascii() and index.isdigit() and int(index[: _DIGITS + 1]) <= _MAX_UINT64):
+        raise HttpError(400, "Invalid index")
+    return min(int(index or 0), _HIGHEST_INDEX), min(wait_s, LONGEST_WAIT_S) if wait_s else DEFAULT_WAIT_S
+
+
+def cache_age(header: str) -> float:
+    """Return the greatest age of a cached answer in seconds. Raises: HttpError."""
+    max_age_s = math.inf
+    for part in header.split(","):
+        name, given, value = part.strip().lower().partition("=")
+        if name == "must-revalidate" and not given:
+            max_age_s = 0.0
+        elif name in ("max-age", "stale-if-error") and given:
+            try:
+                seconds = parse_int(value)
+            except JsonError as error:
+                raise HttpError(400, "Invalid Cache-Control header.") from error
+            if name == "max-age" and seconds >= 0:
+                max_age_s = min(max_age_s, float(seconds))
+    return max_age_s
+
+
+_READING = frozenset(("index", "wait", "stale", "consistent", "max_stale", "cached"))
+
+
+def _first(parameters: Parameters, name: str) -> str:
+    return parameters.get(name, ("",))[0]
+
+
+def _duration(parameters: Parameters, name: str, complaint: str) -> float:
+    """Return seconds, or 0 for a missing or negative duration, as in Consul. Raises: HttpError."""
+    if not (text := _first(parameters, name)):
+        return 0.0
+    try:
+        return max(parse_duration(text), 0) / 1e9
+    except JsonError as error:
+        raise HttpError(400, complaint) from error

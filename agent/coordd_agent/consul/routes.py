@@ -1,0 +1,192 @@
+"""The table of all endpoints, and how a path is matched to one of them.
+
+A module of endpoints exports `ENDPOINTS`, and is listed here. In a template such as
+`/v1/kv/{key*}`, each `{…}` stands for one part of the path. The last one stands for the whole rest,
+with slashes, and may be empty. If several templates fit, the one with the most fixed text wins.
+
+`ABSENT` names those endpoints of Consul that coordd does not have.
+"""
+
+import re
+from collections.abc import Iterable, Mapping
+from functools import cache
+from typing import NamedTuple
+
+from coordd.errors import invariant
+from coordd_agent.consul import datacenters, metrics, native_protocol, openapi, snapshot, web_ui
+from coordd_agent.consul.access import bootstrap
+from coordd_agent.consul.endpoint import Answer, Endpoint
+from coordd_agent.consul.events import event, timeline
+from coordd_agent.consul.host import agent
+from coordd_agent.consul.keys import kv, txn
+from coordd_agent.consul.locks import locks, session
+from coordd_agent.consul.members import operator, servers
+from coordd_agent.consul.services import catalog, coordinate, health, query, unhealthy
+
+_DESCRIBED: tuple[Endpoint, ...] = (
+    *bootstrap.ENDPOINTS,
+    *agent.ENDPOINTS,
+    *catalog.ENDPOINTS,
+    *coordinate.ENDPOINTS,
+    *datacenters.ENDPOINTS,
+    *health.ENDPOINTS,
+    *event.ENDPOINTS,
+    *kv.ENDPOINTS,
+    *locks.ENDPOINTS,
+    *metrics.ENDPOINTS,
+    *operator.ENDPOINTS,
+    *web_ui.ENDPOINTS,
+    *query.ENDPOINTS,
+    *native_protocol.ENDPOINTS,
+    *servers.ENDPOINTS,
+    *session.ENDPOINTS,
+    *snapshot.ENDPOINTS,
+    *timeline.ENDPOINTS,
+    *unhealthy.ENDPOINTS,
+    *txn.ENDPOINTS,
+)
+ENDPOINTS = (*_DESCRIBED, openapi.endpoint_about(_DESCRIBED))
+
+METHODS = ("GET", "POST", "PUT", "DELETE")
+"""The methods, in the order in which the header `Allow` lists them."""
+
+_PLACE = re.compile(r"\{(\w+)\*?\}")
+
+
+class Route(NamedTuple):
+    """The endpoints of one path."""
+
+    methods: Mapping[str, Endpoint]
+    values: tuple[str, ...]
+    """The variable parts of the path, in the order of the template."""
+
+    def takes_unclean(self, method: str) -> bool:
+        """Return whether a path with empty parts is taken as it was sent. Ids may have such parts,
+        and a change must not reach another thing. So only a GET is redirected, as in Consul, unless
+        its function looks for itself (`Endpoint.looks_first`)."""
+        endpoint = self.methods.get(method)
+        return endpoint is not None and (method != "GET" or endpoint.looks_first)
+
+    @property
+    def options(self) -> Answer | None:
+        return next(iter(self.methods.values())).options
+
+    @property
+    def allow(self) -> str:
+        return ",".join(["OPTIONS", *(method for method in METHODS if method in self.methods)])
+
+    def arguments(self, endpoint: Endpoint) -> dict[str, str]:
+        return dict(zip(_places(endpoint.path), self.values, strict=True))
+
+
+@cache
+def _places(template: str) -> tuple[str, ...]:
+    return tuple(_PLACE.findall(template))
+
+
+class _Shape(NamedTuple):
+    """Templates that are equal but for the names of their variable parts."""
+
+    pattern: re.Pattern[str]
+    fixed: int
+    """How much fixed text there is, in characters."""
+    methods: dict[str, Endpoint]
+
+
+class Routes:
+    def __init__(self, endpoints: Iterable[Endpoint] = ENDPOINTS) -> None:
+        self._exact: dict[str, dict[str, Endpoint]] = {}
+        self._shapes: dict[str, list[_Shape]] = {}
+        """Templates by the text before their first variable part."""
+        shapes: dict[str, _Shape] = {}
+        for endpoint in endpoints:
+            shape = _PLACE.sub("{}", endpoint.path)
+            if "{}" not in shape:
+                methods = self._exact.setdefault(shape, {})
+            elif shape in shapes:
+                methods = shapes[shape].methods
+            else:
+                shapes[shape] = _Shape(_pattern(shape), len(shape), {})
+                methods = shapes[shape].methods
+                self._shapes.setdefault(shape.partition("{")[0], []).append(shapes[shape])
+            invariant(endpoint.method not in methods, "two endpoints for one path", path=endpoint.path)
+            invariant(endpoint.access.complete, "an endpoint does not say who may call it", path=endpoint.path)
+            methods[endpoint.method] = endpoint
+        for alike in self._shapes.values():
+            alike.sort(key=lambda one: -one.fixed)
+        self._deepest = max((prefix.count("/") for prefix in self._shapes), default=0)
+
+    def find(self, path: str) -> Route | None:
+        if (methods := self._exact.get(path)) is not None:
+            return Route(methods, ())
+        if self.has_below(path):  # the caller adds the slash: a shorter template must not take this path
+            return None
+        for prefix in self._prefixes(path):
+            for shape in self._shapes.get(prefix, ()):
+                if found := shape.pattern.fullmatch(path):
+                    return Route(shape.methods, found.groups())
+        return None
+
+    def has_below(self, path: str) -> bool:
+        """Return whether the path lacks only its last slash, as `/v1/kv` does."""
+        return path + "/" in self._shapes
+
+    def _prefixes(self, path: str) -> list[str]:
+        """Return the beginnings of the path that end with a slash, the longest first."""
+        found, at = [], 0
+        for _ in range(self._deepest):
+            at = path.find("/", at) + 1
+            if not at:
+                break
+            found.append(path[:at])
+        return found[::-1]
+
+
+def _pattern(shape: str) -> re.Pattern[str]:
+    *before, last = shape.split("{}")
+    return re.compile("([^/]*)".join(map(re.escape, before)) + "(.*)" + re.escape(last), re.DOTALL)
+
+
+# --- what is missing ------------------------------------------------------------------------------------------------------
+
+_MESH = "coordd has no service mesh: no sidecars, intentions or certificates of services"
+_PEERING = "there is no peering: `coordctl datacenter join` joins datacenters"
+_ENTERPRISE = "it belongs to Consul Enterprise"
+_INTERNAL = "it is internal to Consul's own web page"
+_LEGACY = "the legacy ACL system was removed in Consul 1.11"
+
+ABSENT: dict[str, str] = {
+    "/v1/acl/clone/": _LEGACY,
+    "/v1/acl/create": _LEGACY,
+    "/v1/acl/destroy/": _LEGACY,
+    "/v1/acl/info/": _LEGACY,
+    "/v1/acl/list": _LEGACY,
+    "/v1/acl/update": _LEGACY,
+    "/v1/agent/connect/": _MESH,
+    "/v1/area": _ENTERPRISE,
+    "/v1/config": _MESH,
+    "/v1/connect/": _MESH,
+    "/v1/discovery-chain/": _MESH,
+    "/v1/exported-services": _PEERING,
+    "/v1/imported-services": _PEERING,
+    "/v1/internal/federation-states": _PEERING,
+    "/v1/internal/service-virtual-ip": _MESH,
+    "/v1/internal/ui/": _INTERNAL,
+    "/v1/namespace": _ENTERPRISE,
+    "/v1/operator/area": _ENTERPRISE,
+    "/v1/operator/license": _ENTERPRISE,
+    "/v1/operator/segment": _ENTERPRISE,
+    "/v1/operator/utilization": _ENTERPRISE,
+    "/v1/partition": _ENTERPRISE,
+    "/v1/peering": _PEERING,
+}
+"""Why an endpoint is missing, as clients are told, by the text with which its path begins."""
+
+
+def answer_to_absent(path: str) -> tuple[int, str]:
+    """Return 410 for what Consul had once, else 404, and the text, which is empty if Consul has no
+    such endpoint either."""
+    why = next((why for start, why in ABSENT.items() if path.startswith(start)), "")
+    if why == _LEGACY:
+        return 410, f"Endpoint {path} for {_LEGACY}."
+    return 404, f"not available: {why}" if why else ""

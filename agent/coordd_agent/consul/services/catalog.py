@@ -1,0 +1,302 @@
+"""/v1/catalog: nodes and services. coordd's servers appear as instances of the service `consul`."""
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+import msgspec
+
+from coordd.access.authorizer import Authorizer
+from coordd.client import request_types
+from coordd.errors import ConflictError, CoorddError, DeniedError
+from coordd.messages.query import (
+    Catalog,
+    CatalogEntry,
+    Checks,
+    Health,
+    ListChecks,
+    ListNodes,
+    ListServices,
+    NodeCatalog,
+    Nodes,
+    ServiceHealth,
+    ServiceNames,
+)
+from coordd.services.check_kinds import RESERVED_CHECKS
+from coordd.services.server_instances import SERVERS
+from coordd_agent.access.local_permissions import may_see_service
+from coordd_agent.catalog.node_ids import is_id, is_part_of_id, of_id
+from coordd_agent.consul.endpoint import Access, Answer, Endpoint, Json, Read, Request
+from coordd_agent.consul.errors import HttpError
+from coordd_agent.consul.filtering import compiled
+from coordd_agent.consul.parameters import cache_age, consistency, read_options
+from coordd_agent.consul.schemas import CatalogService, Node, NodeWithServices, Service
+from coordd_agent.consul.services import documents
+from coordd_agent.consul.services.registration import (
+    Deregistration,
+    Registration,
+    deregister_command,
+    register_command,
+)
+from coordd_agent.consul.services.selection import (
+    FILTER,
+    NEAR,
+    NODE_META,
+    TAG,
+    by_id,
+    has_meta,
+    has_tags,
+    in_order,
+    instances_of,
+    mesh_instances,
+    node_meta,
+    unless_peer,
+)
+from coordd_agent.consul.services.server_service import entries, server_of
+from coordd_agent.httpserver.reply import TEXT, about_read
+
+
+async def _datacenters(request: Request) -> Answer:
+    """Return the agent's own datacenter and the joined ones, the nearest first."""
+    names, faults = [request.agent.datacenter], []
+    with suppress(CoorddError):
+        names += await request.agent.datacenters.names()
+    for fault_of in (
+        lambda: consistency(request.parameters),
+        lambda: cache_age(request.headers.get("cache-control", "")),
+    ):
+        try:
+            fault_of()
+        except HttpError as error:
+            faults.append(error.text)
+    if faults:  # Consul complains here, and answers all the same
+        return Answer("".join(faults).encode() + msgspec.json.encode(names), 400, TEXT)
+    return Answer(names)
+
+
+async def _register(request: Request) -> Answer[bool]:
+    given = request.decoded(Registration)
+    request = await request.at(given.datacenter)
+    command = register_command(given)
+    try:
+        await request.cluster.write(command)
+    except ConflictError as error:
+        if await _has_agent(request, command.node):
+            raise HttpError(500, f"failed inserting node: {error.text}") from error  # as Consul has it
+        # The cluster keeps a node's name for the id that came first. Consul accepts a new id if the node has no agent. So
+        # the old one is removed here before the new one is set.
+        await request.cluster.write(msgspec.structs.replace(command, node_id=""))
+        await request.cluster.write(command)
+    return Answer(True)
+
+
+async def _has_agent(request: Request, node: str) -> bool:
+    found = await request.cluster.find(ListChecks(node=node), Checks)
+    return any(one.check.id in RESERVED_CHECKS for one in found.checks)
+
+
+async def _deregister(request: Request) -> Answer[bool]:
+    given = request.decoded(Deregistration)
+    request = await request.at(given.datacenter)
+    command = deregister_command(given)
+    try:
+        await request.cluster.write(command)
+    except DeniedError:
+        services, checks = await _seen(request, command.node)
+        if command.service_id and command.service_id not in services:
+            raise HttpError(404, f"Unknown service '{command.service_id}'") from None
+        if command.check_id and not command.service_id and command.check_id not in checks:
+            raise HttpError(404, f"Unknown check '{command.check_id}'") from None
+        raise
+    return Answer(True)
+
+
+async def _seen(request: Request, node: str) -> tuple[set[str], set[str]]:
+    """Return the ids of the node's services and checks that the caller may see."""
+    entries = (await request.cluster.find(NodeCatalog(node), Catalog)).entries
+    services = {one.service.id for entry in entries for one in entry.services}
+    return services, {one.check.id for entry in entries for one in entry.checks}
+
+
+async def _nodes(request: Request) -> Read[list[Node]]:
+    wanted = node_meta(request)
+    ordered = await in_order(request)
+
+    def show(found: Nodes) -> Json:
+        nodes = unless_peer(request, found.nodes)
+        shown = [documents.node(one, request.agent.datacenter) for one in nodes if has_meta(one.meta, wanted)]
+        return ordered(shown, lambda one: one["Node"])
+
+    return Read(ListNodes(), show, filter="node")
+
+
+async def _services(request: Request) -> Read[dict[str, list[str]]] | Answer:
+    wanted = node_meta(request)
+    if expression := request.first("filter"):
+        return await _services_that_fit(request, wanted, expression)
+    authorizer = await request.cluster.authorizer()
+
+    def show(found: ServiceNames) -> Json:
+        names = dict(found.services)
+        if request.agent.servers and not wanted and may_see_service(authorizer, SERVERS):
+            names.setdefault(SERVERS, ())
+        return dict(sorted(unless_peer(request, names.items())))
+
+    return Read(ListServices(tuple(wanted.items())), show)
+
+
+async def _services_that_fit(request: Request, wanted: dict[str, str], expression: str) -> Answer:
+    """Return the services with an instance that fits, with the tags of those instances."""
+    keep = await asyncio.to_thread(compiled, "catalog service", expression)
+    await entries(request, SERVERS)  # so that the wait also covers the servers' nodes
+    listed = await request.cluster.read_as_asked(ListServices(tuple(wanted.items()), instances=True))
+    names = [name for name, _ in request_types.expect(listed.value, ServiceNames).services]
+    by_name = await instances_of(request.cluster, unless_peer(request, names))
+    if SERVERS not in by_name:
+        by_name[SERVERS] = tuple(unless_peer(request, await entries(request, SERVERS)))
+    instances = [
+        documents.catalog_service(one.node, one.service, request.agent.datacenter)
+        for name, found in sorted(by_name.items())
+        for one in found
+        if one.service.service.name == name and has_meta(one.node.meta, wanted)
+    ]
+    tags: dict[str, set[str]] = {}
+    for one in await asyncio.to_thread(keep, instances):
+        tags.setdefault(one["ServiceName"], set()).update(one["ServiceTags"])
+    shown: Json = {name: sorted(found) for name, found in tags.items()}
+    return Answer(shown, headers=about_read(listed, read_options(request.parameters).consistency, request.token))
+
+
+async def _instances(request: Request, *, mesh: bool = False) -> Read[list[CatalogService]]:
+    service = named(request, "service", "Missing service name")
+    wanted, datacenter = node_meta(request), request.agent.datacenter
+    ordered = await in_order(request)
+    servers = await entries(request, service) if not mesh else ()
+
+    def show(found: Health) -> Json:
+        known = mesh_instances(found.entries, service) if mesh else found.entries or servers
+        shown = [
+            documents.catalog_service(one.node, one.service, datacenter)
+            for one in by_id(unless_peer(request, known))
+            if has_meta(one.node.meta, wanted) and has_tags(one.service.service, request)
+        ]
+        return ordered(shown, lambda one: one["Node"])
+
+    return Read(ServiceHealth(service, mesh), show, filter="catalog service")
+
+
+def named(request: Request, what: str, missing: str) -> str:
+    """Return a variable part of the path. Raises: HttpError with the text `missing` if it is empty."""
+    name = request.arguments[what]
+    if not name:
+        raise HttpError(400, missing)
+    return name
+
+
+# --- one node ---------------------------------------------------------------------------------------------------------
+
+
+async def _node(request: Request) -> Read[NodeWithServices | None]:
+    return await _one_node(request, None, lambda services: {one["ID"]: one for one in services})
+
+
+async def _node_services(request: Request) -> Read[NodeWithServices | None]:
+    nothing: Json = [] if request.first("filter") else None  # as Consul has it
+    return await _one_node(request, {"Node": None, "Services": None}, lambda services: services or nothing)
+
+
+async def _one_node(
+    request: Request, absent: Json, shape: Callable[[list[Service]], Json]
+) -> Read[NodeWithServices | None]:
+    name = named(request, "node", "Missing node name")
+    if is_part_of_id(name):
+        name = await _name_of(request, name)
+    authorizer = await request.cluster.authorizer()
+
+    def show(found: Catalog) -> Json:
+        if (entry := next(iter(unless_peer(request, found.entries)), None)) is None:
+            return absent
+        known = sorted([*entry.services, *_own(request, entry, authorizer)], key=lambda one: one.service.id.lower())
+        services = [documents.service(one) for one in known]
+        return {"Node": documents.node(entry.node, request.agent.datacenter), "Services": shape(services)}
+
+    return Read(NodeCatalog(name), show, filter="service of a node")
+
+
+def _own(request: Request, entry: CatalogEntry, authorizer: Authorizer) -> list[Any]:
+    """Return the coordd server that runs on this node, if the caller may see it."""
+    known = any(one.service.id == SERVERS for one in entry.services)
+    server = None if known else server_of(request.agent, entry)
+    return [server] if server is not None and may_see_service(authorizer, SERVERS) else []
+
+
+async def _name_of(request: Request, name: str) -> str:
+    """Return the name of the node with this name, or else with this id."""
+    if (await request.cluster.find(NodeCatalog(name), Catalog)).entries:
+        return name
+    found = await request.cluster.find(ListNodes(name.lower() if is_id(name) else ""), Nodes)
+    node = of_id(found.nodes, name, lambda one: one.node_id)
+    return node.node if node else name
+
+
+def _gateway_services(request: Request) -> Read:
+    """Return null: there are no gateways."""
+    gateway = named(request, "gateway", "Missing gateway name")
+    return Read(ServiceHealth(gateway, True), lambda found: None)
+
+
+_LIST = (NEAR, NODE_META, FILTER)
+
+ENDPOINTS = (
+    Endpoint(
+        "GET",
+        "/v1/catalog/datacenters",
+        _datacenters,
+        "Names of the datacenters",
+        Access("anybody", why="every client needs the name of its datacenter"),
+    ),
+    # `general=False`, because the datacenter stands in the body.
+    Endpoint(
+        "PUT",
+        "/v1/catalog/register",
+        _register,
+        "Register a node, and services and checks on it",
+        general=False,
+        takes=Registration,
+    ),
+    Endpoint(
+        "PUT",
+        "/v1/catalog/deregister",
+        _deregister,
+        "Remove a node, a service or a check",
+        general=False,
+        takes=Deregistration,
+    ),
+    Endpoint("GET", "/v1/catalog/nodes", _nodes, "All nodes", parameters=_LIST),
+    Endpoint(
+        "GET",
+        "/v1/catalog/services",
+        _services,
+        "Names of all services with their tags",
+        parameters=(NODE_META, FILTER),
+    ),
+    Endpoint("GET", "/v1/catalog/service/{service}", _instances, "Instances of a service", parameters=(TAG, *_LIST)),
+    Endpoint(
+        "GET",
+        "/v1/catalog/connect/{service}",
+        partial(_instances, mesh=True),
+        "Instances that serve a service in a mesh",
+        parameters=(TAG, *_LIST),
+    ),
+    Endpoint(
+        "GET",
+        "/v1/catalog/gateway-services/{gateway}",
+        _gateway_services,
+        "What a gateway serves: nothing",
+        Access("cluster", "service", named="gateway"),
+    ),
+    Endpoint("GET", "/v1/catalog/node/{node}", _node, "A node and the services on it", parameters=(FILTER,)),
+    Endpoint("GET", "/v1/catalog/node-services/{node}", _node_services, "The same, as a list", parameters=(FILTER,)),
+)

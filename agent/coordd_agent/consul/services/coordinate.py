@@ -1,0 +1,79 @@
+"""/v1/coordinate: coordinates of nodes, which tell the round-trip time between any two."""
+
+import msgspec
+
+from coordd.messages.command import UpdateCoordinates
+from coordd.messages.coordinate import ORIGIN, Coordinate, coordinate_fault
+from coordd.messages.query import Coordinates, ListCoordinates
+from coordd.services.server_instances import SERVERS
+from coordd_agent.consul.endpoint import ABSENT, Access, Answer, Endpoint, Json, Read, Request
+from coordd_agent.consul.errors import HttpError
+from coordd_agent.consul.schemas import DatacenterCoordinates, NodeCoordinate, Place
+from coordd_agent.consul.services.server_service import entries
+
+
+class _Update(msgspec.Struct, rename="pascal"):
+    datacenter: str = ""
+    node: str = ""
+    segment: str = ""
+    partition: str = ""
+    coord: Place | None = None
+    token: str = ""
+
+
+def _shown(found: Coordinates) -> list[Json]:
+    return [_document(node, one) for node, one in found.nodes]
+
+
+def _document(node: str, one: Coordinate) -> Json:
+    return {"Node": node, "Segment": "", "Coord": coord(one)}
+
+
+def coord(one: Coordinate) -> Place:
+    return Place(one.vector, one.error, one.adjustment, one.height)
+
+
+def _in_segment(request: Request, found: Coordinates) -> list[Json]:
+    """Return all coordinates for the network segment without a name. There is no other segment."""
+    return _shown(found) if not request.first("segment") else []
+
+
+def _nodes(request: Request) -> Read[list[NodeCoordinate]]:
+    return Read(ListCoordinates(), lambda found: _in_segment(request, found))
+
+
+def _node(request: Request) -> Read[list[NodeCoordinate]]:
+    if not (name := request.arguments["node"]):
+        raise HttpError(404, "")
+    return Read(ListCoordinates(name), lambda found: _in_segment(request, found) or ABSENT)
+
+
+async def _datacenters(request: Request) -> Answer[list[DatacenterCoordinates]]:
+    """Return this datacenter alone, with the coordinates of the nodes on which its servers run."""
+    known = dict((await request.cluster.find(ListCoordinates(), Coordinates)).nodes)
+    nodes = [one.node.node for one in await entries(request, SERVERS)]
+    shown = [_document(node, known.get(node, ORIGIN)) for node in nodes]
+    return Answer([{"Datacenter": request.agent.datacenter, "AreaID": "wan", "Coordinates": shown}])
+
+
+async def _update(request: Request) -> Answer:
+    given = request.decoded(_Update)
+    request = await request.at(given.datacenter)
+    one = given.coord or Place()
+    coordinate = Coordinate(one.vec, one.error, one.adjustment, one.height)
+    if fault := coordinate_fault(coordinate):
+        raise HttpError(500, fault)  # as Consul has it
+    await request.cluster.write(UpdateCoordinates(((given.node, coordinate),)))
+    return Answer(content_type="")
+
+
+ENDPOINTS = (
+    Endpoint("GET", "/v1/coordinate/nodes", _nodes, "Coordinates of all nodes"),
+    Endpoint(
+        "GET", "/v1/coordinate/node/{node}", _node, "Coordinates of one node", Access("cluster", "node", named="node")
+    ),
+    Endpoint(
+        "GET", "/v1/coordinate/datacenters", _datacenters, "Coordinates of this datacenter's servers", general=False
+    ),
+    Endpoint("PUT", "/v1/coordinate/update", _update, "Set a node's coordinates", takes=_Update),
+)

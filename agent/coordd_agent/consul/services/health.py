@@ -1,0 +1,207 @@
+"""/v1/health and /v1/coordd/checks: checks, and service instances with the checks that decide their health."""
+
+from collections.abc import Callable, Iterable
+from functools import partial
+
+from coordd.messages.durations import moment
+from coordd.messages.query import CheckInfo, Checks, Health, HealthEntry, ListChecks, ListNodes, Nodes, ServiceHealth
+from coordd_agent.catalog.locality import distance
+from coordd_agent.consul import schemas
+from coordd_agent.consul.endpoint import Answer, Endpoint, Json, Parameter, Read, Request
+from coordd_agent.consul.errors import HttpError
+from coordd_agent.consul.schemas import Check
+from coordd_agent.consul.services import documents
+from coordd_agent.consul.services.catalog import named
+from coordd_agent.consul.services.documents import check
+from coordd_agent.consul.services.selection import (
+    FILTER,
+    NEAR,
+    NODE_META,
+    TAG,
+    by_id,
+    has_meta,
+    has_tags,
+    in_order,
+    mesh_instances,
+    node_meta,
+    unless_peer,
+)
+from coordd_agent.consul.services.server_service import entries
+from coordd_agent.httpserver.reply import TEXT
+from coordd_agent.services.consul_json import JsonError, parse_bool
+
+_ANY = "any"
+
+
+def flag(request: Request, name: str) -> bool:
+    """Return whether a parameter is set. `?passing` counts as true. Raises: HttpError."""
+    if not (given := request.first(name)):
+        return request.has(name)
+    try:
+        return parse_bool(given)
+    except JsonError as error:
+        raise HttpError(400, f"Invalid value for ?{name}") from error
+
+
+# --- service instances --------------------------------------------------------------------------------------------------
+
+
+async def _ingress(request: Request) -> Read[list[schemas.HealthEntry]]:
+    """Return an empty list: there are no gateways."""
+    return Read(
+        ServiceHealth(named(request, "service", "Missing service name")), _if_passing(request, lambda _, __: [])
+    )
+
+
+async def _instances(request: Request, *, mesh: bool = False) -> Read[list[schemas.HealthEntry]]:
+    service = named(request, "service", "Missing service name")
+    wanted = node_meta(request)
+    ordered = await in_order(request)
+    servers = await entries(request, service) if not mesh else ()
+
+    def fits(one: HealthEntry, only_passing: bool) -> bool:
+        return (
+            has_meta(one.node.meta, wanted)
+            and has_tags(one.service.service, request)
+            and not (only_passing and any(check.check.status != "passing" for check in one.checks))
+        )
+
+    def show(found: Health, only_passing: bool) -> Json:
+        known = mesh_instances(found.entries, service) if mesh else found.entries or servers
+        fitting = ordered(
+            by_id(one for one in unless_peer(request, known) if fits(one, only_passing)), lambda one: one.node.node
+        )
+        if not near:
+            fitting = sorted(fitting, key=lambda one: distance(request.agent.here, one.service.later))
+        return [documents.health_entry(one, request.agent.datacenter) for one in fitting]
+
+    near = bool(request.first("near"))
+    return Read(
+        ServiceHealth(service, mesh),
+        _if_passing(request, show),
+        filter="health entry",
+        streamed=not near,
+    )
+
+
+def _if_passing(request: Request, show: Callable[[Health, bool], Json]) -> Callable[[Health], Json | Answer]:
+    """Return a `show` for `Read` that gets the value of `passing=`. As in Consul, a wrong one is
+    refused after the read."""
+
+    def shown(found: Health) -> Json | Answer:
+        try:
+            only_passing = flag(request, "passing")
+        except HttpError as error:
+            return Answer(error.text.encode(), error.status, TEXT)
+        return show(found, only_passing)
+
+    return shown
+
+
+# --- checks -------------------------------------------------------------------------------------------------------------
+
+
+async def _of_node(request: Request) -> Read[list[Check]]:
+    query = ListChecks(node=named(request, "node", "Missing node name"))
+    return Read(query, lambda found: [check(one) for one in unless_peer(request, found.checks)], filter="check")
+
+
+async def _of_service(request: Request) -> Read[list[Check]]:
+    return await _checks(request, ListChecks(service=named(request, "service", "Missing service name")))
+
+
+async def _in_state(request: Request) -> Read[list[Check]]:
+    status = named(request, "state", "Missing check state")
+    return await _checks(request, ListChecks(status="" if status == _ANY else status))
+
+
+async def _checks(request: Request, query: ListChecks) -> Read[list[Check]]:
+    wanted = node_meta(request)
+    nodes: set[str] = set()
+    if wanted:
+        found = await request.cluster.find(ListNodes(), Nodes)
+        nodes = {one.node for one in found.nodes if has_meta(one.meta, wanted)}
+    ordered = await in_order(request)
+
+    def show(found: Checks) -> Json:
+        shown = [check(one) for one in unless_peer(request, found.checks) if not wanted or one.node in nodes]
+        return ordered(shown, lambda one: one["Node"])
+
+    return Read(query, show, filter="check")
+
+
+def _times(request: Request) -> Read:
+    """Say since when each check has its status. With `service`, these are all checks that decide
+    its health. `Since` is "" for a status from before feature level 7."""
+    service, node, status = (request.first(name) for name in ("service", "node", "status"))
+
+    def of_service(found: Health) -> Json:
+        return shown({(one.node, one.check.id): one for entry in found.entries for one in entry.checks}.values())
+
+    def of_all(found: Checks) -> Json:
+        return shown(found.checks)
+
+    def shown(found: Iterable[CheckInfo]) -> Json:
+        return [
+            _with_time(one)
+            for one in found
+            if status in ("", one.check.status) and node.lower() in ("", one.node.lower())
+        ]
+
+    if service:
+        return Read(ServiceHealth(service, times=True), of_service)
+    return Read(ListChecks(node, "", status, times=True), of_all)
+
+
+def _with_time(one: CheckInfo) -> Json:
+    return {
+        "Node": one.node,
+        "CheckID": one.check.id,
+        "Name": one.check.name,
+        "ServiceID": one.check.service_id,
+        "ServiceName": one.service_name,
+        "Status": one.check.status,
+        "Since": moment(one.since),
+    }
+
+
+_LIST = (NEAR, NODE_META, FILTER)
+_PASSING = Parameter("passing", "Only instances whose checks, and those of their node, all pass", "boolean")
+
+ENDPOINTS = (
+    Endpoint(
+        "GET",
+        "/v1/health/service/{service}",
+        _instances,
+        "Instances of a service, with their nodes and checks",
+        parameters=(_PASSING, TAG, *_LIST),
+    ),
+    Endpoint(
+        "GET",
+        "/v1/health/connect/{service}",
+        partial(_instances, mesh=True),
+        "Instances that serve a service in a mesh",
+        parameters=(_PASSING, TAG, *_LIST),
+    ),
+    Endpoint("GET", "/v1/health/ingress/{service}", _ingress, "Ingress gateways of a service: none"),
+    Endpoint("GET", "/v1/health/node/{node}", _of_node, "Checks on a node", parameters=(FILTER,)),
+    Endpoint("GET", "/v1/health/checks/{service}", _of_service, "Checks of a service's instances", parameters=_LIST),
+    Endpoint(
+        "GET",
+        "/v1/health/state/{state}",
+        _in_state,
+        "Checks that are `passing`, `warning` or `critical`; `any` for all",
+        parameters=_LIST,
+    ),
+    Endpoint(
+        "GET",
+        "/v1/coordd/checks",
+        _times,
+        "Since when each check has its status",
+        parameters=(
+            Parameter("service", "Only checks of this service and of the nodes on which it runs"),
+            Parameter("node", "Only checks on this node"),
+            Parameter("status", "Only passing, warning or critical ones"),
+        ),
+    ),
+)

@@ -1,0 +1,129 @@
+"""Makes reads cheap that many clients repeat, such as the instances of one service.
+
+Two things are kept for about a second:
+
+- A `Plan` for each simple read: the query, and how to show its result. The next request needs
+  no look at path, parameters and rights. Requests at the same time share one read
+  (`cluster/shared_reads.py`) and one reply, and a result that equals the last one is not written as
+  JSON again.
+- The replies to blocking reads (`Plans.written`). A change wakes all clients that wait for
+  it, and they get the same reply.
+"""
+
+import asyncio
+from collections.abc import Callable, Hashable
+from functools import partial
+
+from coordd.errors import CoorddError
+from coordd.messages.client import Read, ReadResult
+from coordd_agent.consul.caller import REQUEST_S
+from coordd_agent.consul.filtering import Aside
+from coordd_agent.future import Later
+from coordd_agent.httpserver.reply import Reply
+from coordd_agent.requests.dispatch import Requests
+
+KEPT_S = 1.0
+MAX_PLANS = 1024
+MAX_BYTES, _SMALL_BYTES = 32 * 1024 * 1024, 16 * 1024
+"""Memory for kept replies that are not small. Callers can vary a request to get many copies of one."""
+
+
+class Plan:
+    """How one read is answered. `show` turns the result, or the error instead of it, into the
+    reply, and must depend on nothing else."""
+
+    __slots__ = ("_body", "_flight", "_last", "_requests", "_shared", "_show", "_shown", "_token", "on_reply")
+
+    def __init__(
+        self, requests: Requests, body: Read, token: str, show: Callable[[ReadResult | CoorddError], Reply]
+    ) -> None:
+        self._requests = requests
+        self._body = body
+        self._token = token
+        self._show = show
+        self._flight: Later[ReadResult | CoorddError] | None = None
+        self._shared: Later[Reply] = Later()
+        """The reply to the read `_flight`."""
+        self._last: ReadResult | CoorddError | None = None
+        self._shown: Reply | None = None
+        """The reply that `_last` has given."""
+        self.on_reply: Callable[[Reply], None] = lambda reply: None
+        """Called with each new reply that the plan keeps."""
+
+    def answer(self) -> Later[Reply]:
+        """Return the reply that will come. Others may wait for it too. Raises: BusyError."""
+        flight = self._requests.join(self._body, self._token, REQUEST_S)
+        if flight is not self._flight:
+            self._flight, self._shared = flight, Later()
+            flight.then(partial(self._finish, self._shared))
+        return self._shared
+
+    def _finish(self, shared: Later[Reply], found: ReadResult | CoorddError) -> None:
+        if self._shown is None or found != self._last:
+            self._last, self._shown = found, self._show(found)
+            self.on_reply(self._shown)
+        shared.come(self._shown)
+
+
+class Plans:
+    """The plans and finished replies, by all that a reply depends on besides the cluster's state."""
+
+    def __init__(self) -> None:
+        self._plans: dict[Hashable, Plan] = {}
+        self._written: dict[Hashable, tuple[ReadResult, Reply]] = {}
+        self._slow: dict[Hashable, tuple[ReadResult, asyncio.Task[Reply]]] = {}
+        self._bytes = 0
+        self.aside = Aside()
+
+    def get(self, key: Hashable) -> Plan | None:
+        return self._plans.get(key)
+
+    def put(self, key: Hashable, plan: Plan) -> None:
+        """Keep a plan for a second. If there are too many plans, nothing happens."""
+        if key not in self._plans and len(self._plans) < MAX_PLANS:
+            self._plans[key] = plan
+            plan.on_reply = partial(self._count, key)
+            asyncio.get_running_loop().call_later(KEPT_S, self._plans.pop, key, None)
+
+    def _count(self, key: Hashable, reply: Reply) -> None:
+        if not self._reserve(reply):
+            self._plans.pop(key, None)
+
+    def _reserve(self, reply: Reply) -> bool:
+        """Count a reply's memory for as long as it can be kept. Return False if there is no room."""
+        size = len(reply.body) if isinstance(reply.body, bytes) else 0
+        if size <= _SMALL_BYTES:
+            return True
+        if self._bytes >= MAX_BYTES:
+            return False
+        self._bytes += size
+        asyncio.get_running_loop().call_later(KEPT_S, self._release, size)
+        return True
+
+    def _release(self, size: int) -> None:
+        self._bytes -= size
+
+    async def written_aside(self, key: Hashable, found: ReadResult, write: Callable[[ReadResult], Reply]) -> Reply:
+        """Return a reply as `written` does, but write it in a thread, because that takes long."""
+        known = self._slow.get(key)
+        if known is None or known[0] is not found:
+            known = self._slow[key] = found, asyncio.create_task(self.aside.run(write, found))
+            known[1].add_done_callback(lambda task: self._forget_slow(key, task))
+        return await asyncio.shield(known[1])
+
+    def _forget_slow(self, key: Hashable, task: asyncio.Task[Reply]) -> None:
+        if self._slow[key][1] is task:
+            del self._slow[key]
+
+    def written(self, key: Hashable, found: ReadResult, write: Callable[[ReadResult], Reply]) -> Reply:
+        """Return the reply to a blocking read. All clients that a change has woken share the result
+        `found`, and `write` is called only for the first of them."""
+        known = self._written.get(key)
+        if known is not None and known[0] is found:
+            return known[1]
+        reply = write(found)
+        if known is not None or (len(self._written) < MAX_PLANS and self._reserve(reply)):
+            self._written[key] = found, reply
+        if known is None:
+            asyncio.get_running_loop().call_later(KEPT_S, self._written.pop, key, None)
+        return reply

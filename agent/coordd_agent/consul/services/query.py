@@ -1,0 +1,362 @@
+"""/v1/query: stores prepared queries and executes them."""
+
+import random
+import re
+import uuid
+from collections.abc import Mapping
+
+import msgspec
+
+from coordd.access.sealing import hash_of
+from coordd.errors import InvalidError, RequestError
+from coordd.messages.prepared_query import (
+    DeletePreparedQuery,
+    FindPreparedQuery,
+    ListPreparedQueries,
+    PreparedQueries,
+    PreparedQuery,
+    PreparedQueryInfo,
+    PutPreparedQuery,
+)
+from coordd.messages.query import Health
+from coordd.services.query_selection import chosen
+from coordd.services.query_templates import fill
+from coordd_agent.catalog.node_ids import is_id
+from coordd_agent.cluster.prepared_queries import instances_query
+from coordd_agent.consul import schemas
+from coordd_agent.consul.access.secrets import HIDDEN, visible_secrets
+from coordd_agent.consul.endpoint import Answer, Endpoint, Parameter, Read, Request
+from coordd_agent.consul.errors import HttpError
+from coordd_agent.consul.parameters import read_options
+from coordd_agent.consul.services.documents import health_entry
+from coordd_agent.consul.services.selection import NEAR, by_distance
+from coordd_agent.consul.services.server_service import entries
+from coordd_agent.httpserver.reply import LEVELS, TEXT
+from coordd_agent.requests.datacenters import Failover
+from coordd_agent.services.consul_definitions import meta_fault
+from coordd_agent.services.consul_json import JsonError, parse_bool, parse_duration, parse_int
+
+_NO_UUID = "failed prepared query lookup: index error: UUID must be 36 characters"
+_NOT_FOUND = "Query not found"
+_DELETED = Answer(_NOT_FOUND.encode(), 404, TEXT, tells_read=False)
+"""The reply if the query was deleted while the client waited for a change."""
+_TAKEN = re.compile("query template with name '(.*)' already exists", re.DOTALL)
+_TEMPLATE_TYPE = "name_prefix_match"
+_NO_BODY = Answer(content_type="")
+
+
+# --- definitions --------------------------------------------------------------------------------------------------------
+
+
+def _query(given: schemas.PreparedQuery) -> PreparedQuery:
+    """Raises: HttpError for the first error, in the order in which Consul checks them."""
+    if fault := _fault(given):
+        raise HttpError(500, f"Invalid prepared query: {fault}")
+    service, template = given.service, given.template
+    query = PreparedQuery(
+        service=service.service,
+        name=given.name,
+        session=given.session,
+        tags=service.tags or (),
+        only_passing=service.only_passing,
+        near=service.near,
+        ignore_checks=service.ignore_check_ids or (),
+        node_meta=service.node_meta or {},
+        service_meta=service.service_meta or {},
+        mesh=service.connect,
+        nearest_datacenters=service.failover.nearest_n,
+        datacenters=service.failover.datacenters or tuple(one.datacenter for one in service.failover.targets),
+        ttl=given.dns.ttl,
+        template=bool(template.type),
+        regexp=template.regexp,
+        remove_empty_tags=template.remove_empty_tags,
+    )
+    if template.type not in ("", _TEMPLATE_TYPE):
+        raise _not_applied(f"failed compiling template: Bad Template.Type '{template.type}'")
+    if query.template:
+        try:
+            fill(query, query.name)
+        except InvalidError as error:
+            raise _not_applied(f"failed compiling template: {_as_regexp(error.text)}") from error
+    return query
+
+
+def _as_regexp(text: str) -> str:
+    return f"Bad Regexp: {text}" if text.startswith("error parsing regexp") else text
+
+
+def _fault(given: schemas.PreparedQuery) -> str:
+    if not given.name and not given.session and not given.template.type:
+        return "Must be bound to a session"
+    if given.token == HIDDEN:  # a client that can't see the token must not use it for another service
+        return f"Bad Token '{HIDDEN}', it looks like a query definition with a redacted token was submitted"
+    if not given.service.service:
+        return "Must provide a Service name to query"
+    failover = given.service.failover
+    names_peers = any(one.peer or not one.datacenter for one in failover.targets)
+    if given.service.peer or given.service.sameness_group or names_peers:
+        return "there are no peers: leave out Peer and SamenessGroup, and name a Datacenter in each of Failover.Targets"
+    if failover.nearest_n < 0:
+        return f"Bad NearestN '{failover.nearest_n}', must be >= 0"
+    if failover.targets and (failover.nearest_n or failover.datacenters):
+        return "Targets cannot be populated with NearestN or Datacenters"
+    if fault := meta_fault(given.service.node_meta or {}, reserved=True):
+        return fault
+    try:
+        ttl = parse_duration(given.dns.ttl) if given.dns.ttl else 0
+    except JsonError as error:
+        return f"Bad DNS TTL '{given.dns.ttl}': {error}"
+    return f"DNS TTL '{ttl}', must be >=0" if ttl < 0 else ""
+
+
+def _document(found: PreparedQueryInfo, secrets: Mapping[str, str] = {}) -> schemas.PreparedQuery:
+    """`secrets` has the secrets of those tokens that the caller may see."""
+    query = found.query
+    service = schemas.QueryService(
+        query.service,
+        schemas.QueryFailover(query.nearest_datacenters, query.datacenters or None),
+        query.only_passing,
+        query.ignore_checks or None,
+        query.near,
+        query.tags or None,
+        query.node_meta or None,
+        query.service_meta or None,
+        query.mesh,
+    )
+    return schemas.PreparedQuery(
+        found.id,
+        query.name,
+        query.session,
+        secrets.get(query.token, HIDDEN) if query.token else "",
+        schemas.QueryTemplate(_TEMPLATE_TYPE if query.template else "", query.regexp, query.remove_empty_tags),
+        service,
+        schemas.QueryDns(query.ttl),
+        found.create_index,
+        found.modify_index,
+    )
+
+
+# --- storing ------------------------------------------------------------------------------------------------------------
+
+
+async def _create(request: Request) -> Answer[schemas.Identity]:
+    given = request.decoded(schemas.PreparedQuery)
+    if given.id:
+        raise HttpError(500, "ID must be empty when creating a new prepared query")
+    query_id = str(uuid.uuid4())
+    await _write(request, PutPreparedQuery(query_id, _query(given), secret_hash=_hash(request, given.token)))
+    return Answer({"ID": query_id})
+
+
+async def _replace(request: Request) -> Answer:
+    given = request.decoded(schemas.PreparedQuery) if request.body else schemas.PreparedQuery()
+    query_id = _id_to_change(request)
+    if not await _stored(request, query_id):
+        raise _not_there(query_id)
+    await _write(
+        request, PutPreparedQuery(query_id, _query(given), create=False, secret_hash=_hash(request, given.token))
+    )
+    return _NO_BODY
+
+
+async def _delete(request: Request) -> Answer:
+    query_id = _id_to_change(request)
+    if not await _stored(request, query_id):
+        raise _not_there(query_id)
+    await request.cluster.write(DeletePreparedQuery(query_id))
+    return _NO_BODY
+
+
+def _id_to_change(request: Request) -> str:
+    query_id = request.arguments["id"].lower()
+    if not is_id(query_id):
+        raise HttpError(500, f"Prepared Query lookup failed: {_NO_UUID}")
+    return query_id
+
+
+def _not_there(query_id: str) -> HttpError:
+    return HttpError(500, f"Cannot modify non-existent prepared query: '{query_id}'")
+
+
+async def _stored(request: Request, query_id: str) -> bool:
+    """Return whether the query exists, even if the caller may not see it."""
+    try:
+        found = await request.cluster.find(FindPreparedQuery(query_id), PreparedQueries)
+    except InvalidError:  # a template, which has no instances by its id
+        return True
+    return any(one.id == query_id and not one.query.template for one in found.queries)
+
+
+def _hash(request: Request, token: str) -> bytes:
+    """Return the hash of the query's token, or none without access control: it need not exist then."""
+    return hash_of(token) if request.agent.acl_enabled and token else b""
+
+
+async def _write(request: Request, command: PutPreparedQuery) -> None:
+    """Store a query. What the cluster refuses is a 500, as in Consul."""
+    try:
+        await request.cluster.write(command)
+    except RequestError as error:
+        if error.code in ("invalid", "conflict", "not-found"):
+            taken = _TAKEN.fullmatch(error.text)
+            raise _not_applied(_taken(taken[1]) if taken else error.text) from error
+        raise
+
+
+def _taken(name: str) -> str:
+    return (
+        f"name '{name}' aliases an existing query name"
+        if name
+        else "a query template with an empty name already exists"
+    )
+
+
+def _not_applied(fault: str) -> HttpError:
+    """Return an error that Consul finds only when it applies the change."""
+    return HttpError(500, f"raft apply failed: {fault}")
+
+
+# --- reading ------------------------------------------------------------------------------------------------------------
+
+
+async def _list(request: Request) -> Read[list[schemas.PreparedQuery]]:
+    secrets = await visible_secrets(request)
+    return Read(ListPreparedQueries(), lambda found: [_document(one, secrets) for one in found.queries])
+
+
+async def _get(request: Request) -> Read[list[schemas.PreparedQuery]]:
+    query_id = request.arguments["id"].lower()
+    if not is_id(query_id):
+        raise HttpError(500, _NO_UUID, read=True)
+    await _demand_shown(request, query_id, query_id)
+    secrets = await visible_secrets(request)
+
+    def show(found: PreparedQueries) -> list[schemas.PreparedQuery] | Answer:
+        return [_document(one, secrets) for one in found.queries] or _DELETED
+
+    return Read(ListPreparedQueries(query_id), show)
+
+
+async def _demand_shown(request: Request, query_id: str, asked: str) -> None:
+    """Raises: HttpError if the caller may not see the query. `asked` is the name or id in the
+    request."""
+    found = await request.cluster.read(ListPreparedQueries(query_id))
+    if isinstance(found.value, PreparedQueries) and found.value.queries:
+        return
+    if not found.filtered:
+        raise HttpError(404, _NOT_FOUND)
+    # The servers have left the query out, because the caller may not see it.
+    accessor = (await request.cluster.authorizer()).accessor
+    lacks = f"token with AccessorID '{accessor}' lacks permission 'query:read' on \"{asked}\""
+    raise HttpError(403, f"Permission denied: {lacks}", read=True)
+
+
+async def _find(request: Request) -> PreparedQueryInfo:
+    try:
+        found = await request.cluster.find(FindPreparedQuery(request.arguments["id"]), PreparedQueries)
+    except InvalidError as error:
+        raise HttpError(500, error.text, read=True) from error
+    if not found.queries:
+        raise HttpError(404, _NOT_FOUND)
+    return found.queries[0]
+
+
+async def _execute(request: Request) -> Read[schemas.QueryResult]:
+    limit, mesh = _limit(request), _mesh(request)
+    found = await _find(request)
+    query = found.query
+    if mesh:
+        found = msgspec.structs.replace(found, query=msgspec.structs.replace(query, mesh=True))
+    nearest = await by_distance(request, request.first("near") or query.near, itself_first=True)
+    servers = await entries(request, query.service) if not found.query.mesh else ()
+    elsewhere = await _failover(request, found) if query.datacenters or query.nearest_datacenters else None
+
+    def show(health: Health) -> schemas.QueryResult:
+        known, datacenter = chosen(query, Health(health.entries or servers)), request.agent.datacenter
+        if not known and elsewhere is not None:
+            known, datacenter = elsewhere.instances, elsewhere.datacenter or datacenter
+        shown = [health_entry(one, datacenter) for one in known]
+        random.shuffle(shown)
+        ordered = nearest(shown, lambda one: one["Node"]["Node"])
+        return {
+            "Service": query.service,
+            "Nodes": ordered[:limit] if limit > 0 else ordered,
+            "DNS": schemas.QueryDns(query.ttl),
+            "Datacenter": datacenter,
+            "Failovers": elsewhere.asked if elsewhere is not None else 0,
+            **_about(request),
+        }
+
+    return Read(instances_query(found), show, waits=False)
+
+
+async def _failover(request: Request, found: PreparedQueryInfo) -> Failover | None:
+    """Ask the other datacenters that a query names, if it finds nothing here."""
+    health = await request.cluster.find(instances_query(found), Health)
+    if chosen(found.query, health):
+        return None
+    return await request.agent.datacenters.fail_over(found, request.token, request.agent.datacenter)
+
+
+def _limit(request: Request) -> int:
+    """Return the greatest number of instances, or 0 for any. Raises: HttpError."""
+    try:
+        return parse_int(request.first("limit") or "0")
+    except JsonError as error:
+        raise HttpError(500, f"Bad limit: {error}") from error
+
+
+def _mesh(request: Request) -> bool:
+    """Return whether instances in the service mesh are wanted. Raises: HttpError."""
+    try:
+        return parse_bool(request.first("connect") or "false")
+    except JsonError as error:
+        raise HttpError(500, f"Error parsing 'connect' value: {error}") from error
+
+
+async def _explain(request: Request) -> Read[schemas.QueryExplanation]:
+    """Return the query with its template filled in, if the caller may read the definition."""
+    _limit(request)
+    found = await _find(request)
+    await _demand_shown(request, found.id, request.arguments["id"])
+
+    def show(again: PreparedQueries) -> schemas.QueryExplanation:
+        return {"Query": _document(again.queries[0] if again.queries else found), **_about(request)}
+
+    return Read(FindPreparedQuery(request.arguments["id"]), show, waits=False)
+
+
+def _about(request: Request) -> schemas.AboutRead:
+    """Return what Consul tells about the read in the document itself, besides the headers."""
+    return {
+        "Index": 0,
+        "LastContact": 0,
+        "KnownLeader": True,
+        "ConsistencyLevel": LEVELS[read_options(request.parameters).consistency],
+        "NotModified": False,
+        "Backend": 0,
+    }
+
+
+ENDPOINTS = (
+    Endpoint("GET", "/v1/query", _list, "All prepared queries"),
+    Endpoint("POST", "/v1/query", _create, "Store a prepared query", takes=schemas.PreparedQuery),
+    Endpoint("GET", "/v1/query/{id*}", _get, "One prepared query, by its id", options=Answer({})),
+    Endpoint("PUT", "/v1/query/{id*}", _replace, "Replace a prepared query", takes=schemas.PreparedQuery),
+    Endpoint("DELETE", "/v1/query/{id*}", _delete, "Delete a prepared query"),
+    Endpoint(
+        "GET",
+        "/v1/query/{id}/execute",
+        _execute,
+        "The instances that a prepared query chooses, by its id or name",
+        options=Answer({}),
+        parameters=(
+            NEAR,
+            Parameter("limit", "At most so many", "integer"),
+            Parameter("connect", "Instances that take part in the service mesh", "boolean"),
+        ),
+    ),
+    Endpoint(
+        "GET", "/v1/query/{id}/explain", _explain, "A prepared query with its template filled in", options=Answer({})
+    ),
+)

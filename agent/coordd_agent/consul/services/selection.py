@@ -1,0 +1,112 @@
+"""Selects and sorts the items in lists of the catalog and of health."""
+
+import asyncio
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from ipaddress import IPv4Address, IPv6Address, ip_address
+from typing import Any, TypeAlias, TypeVar
+
+from coordd.messages.command import ServiceDefinition
+from coordd.messages.query import (
+    Coordinates,
+    Health,
+    HealthEntry,
+    ListCoordinates,
+    ListNodes,
+    Nodes,
+    ServiceHealth,
+)
+from coordd_agent.catalog.locality import seconds_from
+from coordd_agent.consul.caller import Caller
+from coordd_agent.consul.endpoint import Json, Parameter, Request
+
+FILTER = Parameter("filter", "An expression that the items must fit")
+NEAR = Parameter("near", "The nearest first, seen from this node; `_agent` is this agent's")
+NODE_META = Parameter("node-meta", "Only on nodes with this metadata, `key:value`", repeated=True)
+TAG = Parameter("tag", "Only instances with this tag", repeated=True)
+
+_AT_ONCE = 16
+
+T = TypeVar("T")
+
+Order: TypeAlias = Callable[[list[Any], Callable[[Any], str]], Json]
+"""Sorts items. The second argument returns the node of an item."""
+
+
+async def by_distance(request: Request, near: str | None = None, *, itself_first: bool = False) -> Order:
+    """Return an order by distance from the node `near`, or from the one in the request's `near=`.
+
+    Nodes without a known position come last. The items stay as they are if no node is named, or if
+    its position is unknown. With `itself_first`, items on that very node come first in any case.
+    """
+    near = request.first("near") if near is None else near
+    if not near:
+        return lambda items, node_of: items
+    near = await _node_of(request, near)
+    found = await request.cluster.find(ListCoordinates(), Coordinates)
+    places = {node.lower(): one for node, one in found.nodes}
+    seconds = seconds_from(near, places, itself_first=itself_first)
+    return lambda items, node_of: sorted(items, key=lambda item: seconds(node_of(item)))
+
+
+async def _node_of(request: Request, near: str) -> str:
+    """Return the node that `near=` means. `_agent` is this agent's, and so is `_ip`, unless a proxy
+    names another address in `X-Forwarded-For`."""
+    asker = _address(request.headers.get("x-forwarded-for", "").partition(",")[0])
+    if near == "_ip" and asker is not None:
+        nodes = (await request.cluster.find(ListNodes(), Nodes)).nodes
+        return next((node.node for node in nodes if _address(node.address) == asker), "")
+    return request.agent.node if near in ("_agent", "_ip") else near
+
+
+def _address(text: str) -> IPv4Address | IPv6Address | None:
+    with suppress(ValueError):
+        return ip_address(text.strip())
+    return None
+
+
+async def in_order(request: Request) -> Order:
+    """Return the order of `near=`, or else by the node's name without regard to case."""
+    nearest = await by_distance(request)
+    return lambda items, node_of: nearest(sorted(items, key=lambda item: node_of(item).lower()), node_of)
+
+
+def by_id(found: Iterable[HealthEntry]) -> list[HealthEntry]:
+    return sorted(found, key=lambda one: one.service.service.id.lower())
+
+
+def node_meta(request: Request) -> dict[str, str]:
+    pairs = [given.partition(":") for given in request.parameters.get("node-meta", ())]
+    return {key: value for key, _, value in pairs}
+
+
+def unless_peer(request: Request, items: Iterable[T]) -> Iterable[T]:
+    """Return this cluster's items, or none if the request has `peer=`: coordd imports nothing from peers."""
+    return () if request.first("peer") else items
+
+
+def has_meta(meta: Mapping[str, str], wanted: Mapping[str, str]) -> bool:
+    return wanted.items() <= meta.items() if wanted else True
+
+
+def has_tags(service: ServiceDefinition, request: Request) -> bool:
+    """Return whether the service has all tags that the request names, without regard to case."""
+    wanted = request.parameters.get("tag")
+    return not wanted or {tag.lower() for tag in wanted} <= {tag.lower() for tag in service.tags}
+
+
+async def instances_of(cluster: Caller, names: Iterable[str]) -> dict[str, tuple[HealthEntry, ...]]:
+    """Return the instances of several services by name. 16 services are read at a time."""
+    limit = asyncio.Semaphore(_AT_ONCE)
+
+    async def read(name: str) -> tuple[str, tuple[HealthEntry, ...]]:
+        async with limit:
+            return name, (await cluster.find(ServiceHealth(name), Health)).entries
+
+    return dict(await asyncio.gather(*map(read, names)))
+
+
+def mesh_instances(found: Iterable[HealthEntry], service: str) -> list[HealthEntry]:
+    """Return the instances that serve this service in a mesh. Servers of feature level 1 send
+    others, too."""
+    return [one for one in found if one.service.mesh_for.lower() == service.lower()]

@@ -1,0 +1,56 @@
+"""Finds the nodes on which coordd's servers run, for lists of the service `consul`: the node with
+the server's name, or else one with its address and an agent."""
+
+from coordd.messages.client import ServerInfo
+from coordd.messages.query import (
+    Catalog,
+    CatalogEntry,
+    HealthEntry,
+    ListNodes,
+    NodeCatalog,
+    NodeInfo,
+    Nodes,
+    ServiceInfo,
+)
+from coordd.services.check_kinds import NODE_CHECK
+from coordd.services.server_instances import SERVERS, host_of, server_entry
+from coordd.types import server_name
+from coordd_agent.access.local_permissions import may_see_server
+from coordd_agent.consul.caller import Caller
+from coordd_agent.consul.endpoint import Request
+from coordd_agent.requests.agent_info import AboutAgent
+
+_MOST_CANDIDATES = 8
+
+
+def server_of(agent: AboutAgent, entry: CatalogEntry) -> ServiceInfo | None:
+    """Return the server that runs on this node, or None."""
+    found = next((one for one in agent.servers if _runs_on(one, entry)), None)
+    return server_entry(found, entry.node).service if found is not None else None
+
+
+async def entries(request: Request, service: str) -> tuple[HealthEntry, ...]:
+    """Return the servers that the caller may see, with their nodes, if `service` is `consul`."""
+    if service.lower() != SERVERS:
+        return ()
+    authorizer = await request.cluster.authorizer()
+    servers = [one for one in request.agent.servers if may_see_server(authorizer, server_name(one.id))]
+    known = (await request.cluster.find(ListNodes(), Nodes)).nodes
+    return tuple([await _entry(request.cluster, one, known) for one in servers])
+
+
+async def _entry(cluster: Caller, server: ServerInfo, nodes: tuple[NodeInfo, ...]) -> HealthEntry:
+    name, host = server_name(server.id), host_of(server)
+    candidates = [one.node for one in nodes if one.node.lower() == name.lower() or one.address == host]
+    for candidate in sorted(candidates, key=lambda one: one.lower() != name.lower())[:_MOST_CANDIDATES]:
+        found = await cluster.find(NodeCatalog(candidate), Catalog)
+        if found.entries and _runs_on(server, found.entries[0]):
+            entry = found.entries[0]
+            return server_entry(server, entry.node, tuple(one for one in entry.checks if not one.check.service_id))
+    return server_entry(server)
+
+
+def _runs_on(server: ServerInfo, entry: CatalogEntry) -> bool:
+    if entry.node.node.lower() == server_name(server.id).lower():
+        return True
+    return entry.node.address == host_of(server) and any(one.check.id == NODE_CHECK for one in entry.checks)

@@ -1,0 +1,120 @@
+"""/v1/coordd/troubles: nodes and services that are not healthy, for the web page.
+
+All requests at the same time share one answer. One with an `index` waits until any check changes,
+or the list of service instances: some have no checks.
+"""
+
+import asyncio
+import time
+from collections.abc import Iterable, Sequence
+
+from coordd.messages.client import ReadResult
+from coordd.messages.definition import in_maintenance
+from coordd.messages.durations import moment
+from coordd.messages.query import (
+    Catalog,
+    CheckInfo,
+    Checks,
+    HealthEntry,
+    ListChecks,
+    ListServices,
+    NodeCatalog,
+    Query,
+    ServiceNames,
+)
+from coordd.messages.results import Trouble, Troubles, status_of, trouble_of
+from coordd_agent.consul.caller import REQUEST_S
+from coordd_agent.consul.endpoint import Answer, Endpoint, Json, Request
+from coordd_agent.consul.parameters import read_options
+from coordd_agent.consul.services.selection import instances_of
+from coordd_agent.httpserver.reply import about_read
+
+_TOGETHER_S = 0.5
+"""Requests that a change has woken wait for the next multiple of this time, and share one read. So
+an agent asks at most twice a second for each token."""
+_MOST = 200
+"""How many nodes, and how many services, are read one by one from servers of an earlier version.
+The status of further services comes from their checks alone."""
+
+
+async def _troubles(request: Request) -> Answer:
+    changed = await _next_change(request)
+    if read_options(request.parameters).index:
+        await asyncio.sleep(-time.monotonic() % _TOGETHER_S)
+        request.cluster.allow(REQUEST_S)  # the wait has used up what there was
+    found = (await request.cluster.find(ListServices(troubles=True), ServiceNames)).troubles
+    if found is None:
+        found = await _of_older_servers(request)
+    shown: Json = {
+        "Nodes": [
+            {"Name": one.name, "Status": one.status, "Reason": one.reason, "Since": moment(one.since)}
+            for one in found.nodes
+        ],
+        "Services": [
+            {
+                "Name": one.name,
+                "Status": one.status,
+                "Reason": one.reason,
+                "Serving": one.serving,
+                "Instances": one.instances,
+                "Since": moment(one.since),
+            }
+            for one in found.services
+        ],
+    }
+    return Answer(shown, headers=about_read(changed, read_options(request.parameters).consistency, request.token))
+
+
+async def _of_older_servers(request: Request) -> Troubles:
+    """Put the answer together from single reads, for servers of an earlier version."""
+    nodes: dict[str, list[CheckInfo]] = {}
+    services: dict[str, list[CheckInfo]] = {}
+    for status in ("critical", "warning"):
+        for one in (await request.cluster.find(ListChecks(status=status), Checks)).checks:
+            named, name = (services, one.service_name) if one.check.service_id else (nodes, one.node)
+            named.setdefault(name, []).append(one)
+    out = [name for name, of in nodes.items() if any(map(_counts, of))]
+    for name in await _services_on(request, out[:_MOST]):
+        services.setdefault(name, [])
+    instances = await instances_of(request.cluster, list(services)[:_MOST])
+    return Troubles(
+        tuple(Trouble(name, status_of(of), _reason(of)) for name, of in sorted(nodes.items())),
+        tuple(_service(name, of, instances.get(name, ())) for name, of in sorted(services.items())),
+    )
+
+
+async def _next_change(request: Request) -> ReadResult:
+    """Return the newest of two reads, of checks and of services. With an `index`, wait for either."""
+    queries: tuple[Query, ...] = ListChecks(only_index=True), ListServices()
+    if request.cluster.options.index:
+        return await request.cluster.first_change(queries)
+    return max(await asyncio.gather(*map(request.cluster.read, queries)), key=lambda result: result.index)
+
+
+async def _services_on(request: Request, nodes: Iterable[str]) -> set[str]:
+    catalogs = await asyncio.gather(*(request.cluster.find(NodeCatalog(node), Catalog) for node in nodes))
+    return {of.service.name for catalog in catalogs for entry in catalog.entries for of in entry.services}
+
+
+def _counts(one: CheckInfo) -> bool:
+    """Return whether the check decides if an instance serves. One of its node does only while it is critical."""
+    return bool(one.check.service_id) or one.check.status == "critical"
+
+
+def _service(name: str, checks: Sequence[CheckInfo], instances: Sequence[HealthEntry]) -> Trouble:
+    if not instances:
+        return Trouble(name, status_of(checks))
+    statuses = [status_of(filter(_counts, one.checks)) for one in instances]
+    return trouble_of(name, statuses, _reason(check for one in instances for check in one.checks))
+
+
+def _reason(checks: Iterable[CheckInfo]) -> str:
+    """Return the reason that somebody gave for maintenance, or ""."""
+    return next((one.check.notes for one in checks if in_maintenance(one.check.id) is not None), "")
+
+
+ENDPOINTS = (
+    Endpoint(
+        "GET", "/v1/coordd/troubles", _troubles, "Nodes and services that are not well, and how many instances serve"
+    ),
+)

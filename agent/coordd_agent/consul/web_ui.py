@@ -1,0 +1,64 @@
+"""/ui: the files of the web page, which uses the HTTP API with the visitor's token."""
+
+from collections.abc import Callable, Mapping
+from importlib import resources
+
+from coordd_agent.consul.endpoint import Access, Answer, Endpoint, Json, Request
+from coordd_agent.consul.errors import HttpError
+from coordd_agent.httpserver.reply import TEXT
+from coordd_agent.httpserver.tls import warning
+from coordd_agent.requests.agent_info import AboutAgent
+
+_TYPES = {".html": "text/html", ".js": "text/javascript", ".css": "text/css", ".svg": "image/svg+xml"}
+_FILES = {
+    file.name: (f"{_TYPES[suffix]}; charset=utf-8", file.read_bytes())
+    for file in resources.files("coordd_agent.ui").iterdir()
+    if (suffix := file.name[file.name.rfind(".") :]) in _TYPES
+}
+_START = "index.html"
+_MADE: dict[str, Callable[[AboutAgent], Json]] = {
+    "notices.json": lambda agent: _notices(agent.figures()),
+    "settings.json": lambda agent: {"Datacenter": agent.datacenter, "DashboardURL": agent.dashboard_url},
+}
+"""Documents for every visitor, with or without a token."""
+_HEADERS = {
+    # Load nothing from other sites, run no script that stands in the page itself, and allow no frame around it.
+    "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; "
+    "base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
+    "Referrer-Policy": "no-referrer",
+    "Cache-Control": "no-cache",
+}
+_OPEN = Access("anybody", why="the page holds no data; what it asks for is judged with the visitor's token")
+
+
+def _file(request: Request) -> Answer:
+    made = _MADE.get(request.arguments["file"])
+    if made is not None and request.agent.page_enabled:
+        return Answer(made(request.agent), headers=_HEADERS)
+    found = _FILES.get(request.arguments["file"] or _START)
+    if found is None or not request.agent.page_enabled:
+        raise HttpError(
+            404, "" if request.agent.page_enabled else "the web page is off: set http.ui = true at this agent"
+        )
+    content_type, content = found
+    return Answer(content, content_type=content_type, headers=_HEADERS)
+
+
+def _notices(figures: Mapping[str, str | int | float | bool]) -> list[str]:
+    """Return warnings. The only one is about the certificate, which everybody can see anyway."""
+    left_ms = figures.get("certificate_expires_ms")
+    notice = warning(float(left_ms) / 1000, now=0.0) if left_ms is not None else ""
+    return [notice] if notice else []
+
+
+def _root(request: Request) -> Answer:
+    """Lead to the web page, or show that an agent is here: programs ask for `/` to find that out."""
+    if request.agent.page_enabled:
+        return Answer(status=301, content_type="", headers={"Location": "/ui/"})
+    return Answer(b"coordd agent", content_type=TEXT)
+
+
+ENDPOINTS = (
+    Endpoint("GET", "/", _root, "Shows that an agent is here, or leads to the web page", _OPEN),
+    Endpoint("GET", "/ui/{file*}", _file, "The web page", _OPEN),
+)

@@ -1,0 +1,59 @@
+"""Writes the fields of the agent's audit log for requests over etcd's API. The lines have the same
+form as those for HTTP (`httpserver/audit.py`), with the keys and names in the request:
+
+    {"accessor": "…", "source": "10.0.0.7", "request": "etcdserverpb.KV/Put", "status": 200,
+     "about": "key='app/a'", "outcome": "done"}
+
+`status` is that of the JSON gateway, also for gRPC. Only the fields in `_TOLD` are logged, so no
+line contains a value, a password or a token.
+"""
+
+from collections.abc import Iterator
+from itertools import islice
+from typing import Any
+
+from coordd.messages.summary import shortened
+from coordd_agent.etcd.connection.wire import Message
+from coordd_agent.etcd.errors import EtcdError, http_status, is_denial
+from coordd_agent.httpserver.audit import failed
+
+READING = frozenset(
+    f"{service}/{name}"
+    for service, names in {
+        "etcdserverpb.KV": "Range RangeStream",
+        "etcdserverpb.Watch": "Watch",
+        "etcdserverpb.Lease": "LeaseTimeToLive LeaseLeases",
+        "v3electionpb.Election": "Leader Observe",
+        "etcdserverpb.Cluster": "MemberList",
+        "etcdserverpb.Maintenance": "Status Alarm Hash HashKV Snapshot",
+        "etcdserverpb.Auth": "AuthStatus UserGet UserList RoleGet RoleList",
+        "grpc.health.v1.Health": "Check Watch",
+    }.items()
+    for name in names.split()
+)
+"""Methods that change nothing."""
+_TOLD = frozenset(
+    ("key", "range_end", "name", "user", "role", "lease", "ID", "TTL", "rev", "revision", "start_revision", "targetID")
+)
+_MOST_TOLD = 16
+
+
+def told(method: str, address: str, request: Message | None, error: EtcdError | None) -> dict[str, Any]:
+    status = http_status(error) if error is not None else 200
+    found: dict[str, Any] = {"source": address, "request": method, "status": status}
+    if about := " ".join(islice(_fields(request), _MOST_TOLD)) if request is not None else "":
+        found["about"] = about
+    if error is None:
+        return {**found, "outcome": "done"}
+    return found | failed(status, error.text, denied=is_denial(error))
+
+
+def _fields(message: Message) -> Iterator[str]:
+    """Return the loggable fields of a message, and of the messages in it."""
+    for field, value in message.ListFields():
+        if field.name in _TOLD:
+            text = value.decode(errors="backslashreplace") if isinstance(value, bytes) else value
+            yield f"{field.name}={shortened(repr(text))}"
+        elif field.message_type is not None:
+            for one in (value,) if hasattr(value, "ListFields") else value:
+                yield from _fields(one)

@@ -1,0 +1,90 @@
+"""Serves gRPC and JSON on one port. A connection's first bytes tell whether it is HTTP/2."""
+
+import asyncio
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import cast
+
+from coordd_agent.etcd.connection.grpc import Calls
+from coordd_agent.etcd.connection.http2 import PREFACE, Http2
+from coordd_agent.etcd.connection.stream import Receiver, Stream
+from coordd_agent.etcd.connection.web import Exchange
+from coordd_agent.httpserver.protocol import Answers, BodyMemory, Connection
+from coordd_agent.httpserver.reply import Reply
+from coordd_agent.httpserver.tls import lacks_certificate
+
+_HTTP2 = PREFACE[:4]
+FIRST_S = 10.0
+"""Time for the first bytes."""
+
+
+class FirstBytes(asyncio.Protocol):
+    """Reads the first bytes of a connection, and hands it over. Until then it counts as a connection itself."""
+
+    def __init__(
+        self,
+        calls: Calls,
+        probes: Answers,
+        answers: Answers,
+        idle_s: float,
+        on_begin: Callable[[asyncio.Protocol], None],
+        on_end: Callable[[asyncio.Protocol], None],
+        memory: BodyMemory,
+    ) -> None:
+        """Clients that lack the certificate that they need only get `probes`."""
+        self.address = ""
+        self.deadline = time.monotonic() + FIRST_S
+        self.crowded: Reply | None = None
+        self._on_begin = on_begin
+        self._on_end = on_end
+        self._calls = calls
+        self._probes = probes
+        self._answers = answers
+        self._idle_s = idle_s
+        self._memory = memory
+        self._transport: asyncio.Transport | None = None
+        self._begun = b""
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)
+        peer = transport.get_extra_info("peername")
+        self.address = str(peer[0]) if peer else ""
+        self._on_begin(self)
+
+    def data_received(self, data: bytes) -> None:
+        data = self._begun + data
+        if len(data) < len(_HTTP2) and _HTTP2.startswith(data):
+            self._begun = data
+            return
+        if self._transport is None:
+            return
+        follower = self._follower(data.startswith(_HTTP2), may_probe_only=lacks_certificate(self._transport))
+        self._on_end(self)
+        self._transport.set_protocol(follower)
+        follower.connection_made(self._transport)
+        follower.data_received(data)
+
+    def _follower(self, http2: bool, *, may_probe_only: bool) -> asyncio.Protocol:
+        begin: Callable[[Stream], Receiver] = self._calls.begin
+        answers, idle_s = self._answers, self._idle_s
+        if may_probe_only:
+            answers, idle_s = self._probes, min(idle_s, FIRST_S)
+            begin = partial(Exchange, answers=answers, memory=self._calls.cluster.memory)
+        if http2:
+            return Http2(begin, idle_s, self._on_begin, self._on_end)
+        return Connection(answers, idle_s, self._on_begin, self._on_end, self._memory)
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self._transport = None
+        self._on_end(self)
+
+    def refuse(self, reply: Reply) -> None:
+        self.abort()
+
+    def expire(self) -> None:
+        self.abort()
+
+    def abort(self) -> None:
+        if self._transport is not None:
+            self._transport.abort()

@@ -1,0 +1,497 @@
+"""One HTTP connection: parses requests with httptools, and answers them one after the other.
+
+The way of a request:
+
+1. `data_received` feeds the parser, which calls the methods `on_…`. They collect an
+  `Incoming`.
+2. `on_message_complete` puts the complete request into the queue `_ready`.
+3. `_answer_next` takes the next request from the queue, once the reply to the one before is
+  written, and asks `Answers` (the `Application`) for the reply.
+
+A client can't make the agent keep more than a limited amount: the head of a request, its body (by
+the endpoint's limit) and the time for both are limited. While a request waits in the queue, nothing
+more is read from the connection. If the client disconnects, a GET that is being answered is
+cancelled. A request that changes something goes on, so that it is not left half done.
+"""
+
+import asyncio
+import contextlib
+import math
+import time
+from collections import deque
+from collections.abc import AsyncGenerator, Callable, Container, Coroutine
+from copy import copy
+from typing import Protocol, cast
+
+import httptools
+
+from coordd.errors import BusyError
+from coordd.quotas import OverShareError
+from coordd_agent.access.quotas import memory_caller
+from coordd_agent.future import Later
+from coordd_agent.httpserver.paths import path_of, with_ascii_line
+from coordd_agent.httpserver.rate_limit import other_host
+from coordd_agent.httpserver.reply import Promised, Reply, plain
+from coordd_agent.httpserver.request import Incoming
+from coordd_agent.internal_errors import answerable
+from coordd_agent.limits import Quota
+
+MAX_HEAD_BYTES = 16 * 1024
+MAX_HEADERS = 100
+HEAD_S = 10.0
+"""Time for the head of a request, from its first byte on."""
+BODY_S, LEAST_BYTES_PER_S = 60.0, 16 * 1024
+"""Time for a body: 60 s, and one more second for each 16 KiB that arrive."""
+WRITE_S = 60.0
+"""A client that is too slow to read its replies is disconnected after this time."""
+HALF_CLOSED_S = 2.0
+"""Time to answer a client that has closed its sending side. A client that is gone looks the same."""
+_GO_ON = b"HTTP/1.1 100 Continue\r\n\r\n"
+_ONCE = frozenset({"host", "transfer-encoding"})
+"""Headers that may come only once: of two, a proxy might go by another one than this agent."""
+MAX_LAST = 1024
+"""Longest request in bytes that is remembered to be recognised."""
+MUCH_UNSENT = 64 * 1024
+"""Replies that are larger count against `BodyMemory` until the client has read them."""
+PIPELINED_BYTES = 1024
+"""Memory that is counted, besides its head, for a request that waits behind another one. One read
+from a socket can hold thousands."""
+MAX_IGNORED_BYTES = 8 * 1024 * 1024
+"""How much of a refused body is read beyond the limit, and thrown away. Many clients read no reply
+before they have sent everything."""
+
+
+class BodyMemory(Quota):
+    """Limits the memory that all connections together use for request bodies and large replies.
+
+    Bodies are counted before anybody has checked the request's token, so only a token that was
+    `accepted` earlier has a share of its own.
+    """
+
+    def __init__(
+        self,
+        unbounded: Callable[[str], bool] = lambda token: False,
+        most: int = 256 * 1024 * 1024,
+        accepted: Container[str] = (),
+    ) -> None:
+        super().__init__("http_memory", most, "bytes of requests and replies")
+        self._unbounded = unbounded
+        self._accepted = accepted
+
+    def hold(self, incoming: Incoming, size: int) -> Reply | None:
+        """Count `size` more bytes for the request. Returns the refusal if there is no room."""
+        if not incoming.held:
+            incoming.holder = memory_caller(incoming.token, other_host(incoming.address), self._accepted)
+        try:
+            self.take(incoming.holder, size, trusted=self._unbounded(incoming.token))
+        except BusyError as error:
+            return plain(429 if isinstance(error, OverShareError) else 503, error.text)
+        incoming.held += size
+        return None
+
+    def release(self, incoming: Incoming | None) -> None:
+        """Give back all that is counted for the request. Nothing happens if that was done before."""
+        if incoming is not None and incoming.held:
+            self.leave(incoming.holder, incoming.held)
+            incoming.held = 0
+
+
+class Answers(Protocol):
+    """What a connection needs to answer requests. `application.Application` is one."""
+
+    def answer(self, incoming: Incoming) -> Promised: ...
+
+    def body_limit(self, incoming: Incoming) -> int: ...
+
+    def refuse_body(self, incoming: Incoming, size: int) -> Reply: ...
+
+
+class Connection(asyncio.Protocol):
+    def __init__(
+        self,
+        answers: Answers,
+        idle_s: float,
+        on_begin: Callable[["Connection"], None] = lambda connection: None,
+        on_end: Callable[["Connection"], None] = lambda connection: None,
+        memory: BodyMemory | None = None,
+    ) -> None:
+        self.deadline = 0.0
+        """When the server is to call `expire`, by the monotonic clock."""
+        self.address = ""
+        self.crowded: Reply | None = None
+        """The value of `Incoming.crowded` for all requests of this connection."""
+        self._answers = answers
+        self._idle_s = idle_s
+        self._on_begin = on_begin
+        self._on_end = on_end
+        self._memory = BodyMemory() if memory is None else memory
+        self._transport: asyncio.Transport | None = None
+        self._parser = httptools.HttpRequestParser(self)
+        self._head_bytes = 0
+        """Bytes received of an incomplete head. During a body: bytes of chunk lengths and trailers.
+        """
+        self._url = b""
+        self._plain_head = b""
+        """The last head without its `Upgrade` header, to be parsed again. See `_ignore_upgrade`."""
+        self._kept_bytes = 0
+        """Bytes of the URL and the headers that are kept of the current head."""
+        self._incoming: Incoming | None = None
+        self._unread: Incoming | None = None
+        """The last request whose reply the client has not read yet."""
+        self._between = True
+        """Whether the parser is between two requests."""
+        self._headers: dict[str, str] = {}
+        self._parts: list[bytes] = []
+        self._size = self._limit = 0
+        self._refusal: Reply | None = None
+        """The refusal of the request that is being received, whose rest is thrown away."""
+        self._half_closed = self._deaf = self._paused = False
+        """`_half_closed`: the client has closed its sending side. `_deaf`: whatever else the client
+        sends is ignored. `_paused`: nothing is read for now."""
+        self._last: tuple[bytes, Incoming] | None = None
+        """The last request that came in one piece without a body, with its bytes. Most clients send
+        the same bytes again, which then need not be parsed."""
+        self._ready: deque[Incoming] = deque()
+        self._answering: Incoming | None = None
+        self._task: asyncio.Task[None] | None = None
+        self._writable: asyncio.Event | None = None
+        """Exists while the client reads too slowly, and is set when that is over."""
+
+    # --- asyncio ------------------------------------------------------------------------------------------------------
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)
+        peer = transport.get_extra_info("peername")
+        self.address = str(peer[0]) if peer else ""
+        self.deadline = time.monotonic() + self._idle_s
+        self._on_begin(self)
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self._transport = None
+        if self._writable is not None:
+            self._writable.set()
+        # A request that changes something goes on: half a change would be worse than all of it, or nothing.
+        asked = self._answering
+        if self._task is not None and asked is not None and (asked.method == "GET" or asked.ends_with_client):
+            self._task.cancel()
+        for incoming in (*self._ready, self._incoming, self._unread):
+            self._memory.release(incoming)
+        self._ready.clear()
+        self._on_end(self)
+
+    def data_received(self, data: bytes) -> None:
+        if self._deaf:
+            return
+        alone = self._between and self._answering is None and not self._ready
+        if alone and self._last is not None and data == self._last[0]:
+            incoming = copy(self._last[1])
+            incoming.held = 0  # what is counted for the earlier one is given back with that
+            self._ready.append(incoming)
+            self._answer_next()
+            return
+        if self._between and not self._head_bytes:
+            self.deadline = time.monotonic() + HEAD_S
+        self._head_bytes += len(data)
+        begins = self._between and self._head_bytes == len(data)
+        try:
+            self._parse(with_ascii_line(data) if begins and not data.isascii() else data)
+            if alone and self._between and len(self._ready) == 1 and not self._ready[0].body and len(data) <= MAX_LAST:
+                self._last = data, self._ready[0]
+        except httptools.HttpParserError:
+            self._refuse(plain(400, "400 Bad Request"))
+        if self._head_bytes > MAX_HEAD_BYTES:
+            self._refuse(plain(431, "the head of the request is too large"))
+        self._answer_next()
+
+    def eof_received(self) -> bool:
+        """Return whether the connection stays open for the reply under way. A TLS connection can't."""
+        asked, transport = self._answering, self._transport
+        if asked is None or asked.ends_with_client or transport is None or transport.get_extra_info("sslcontext"):
+            return False
+        self._half_closed = True
+        self.deadline = time.monotonic() + HALF_CLOSED_S
+        return True
+
+    def pause_writing(self) -> None:
+        self._writable = asyncio.Event()
+        self.deadline = time.monotonic() + WRITE_S
+
+    def resume_writing(self) -> None:
+        if self._writable is not None:
+            self._writable.set()
+            self._writable = None
+        self._memory.release(self._unread)
+        self._answer_next()
+
+    # --- the parser ---------------------------------------------------------------------------------------------------
+
+    def _parse(self, data: bytes) -> None:
+        """Feed the parser. Raises: HttpParserError."""
+        while data:
+            try:
+                self._parser.feed_data(data)
+                return
+            except httptools.HttpParserUpgrade as stop:
+                if not self._plain_head:  # CONNECT: what follows is for another host
+                    self._deaf = True
+                    if self._ready:
+                        self._ready[-1].keep_alive = False
+                    return
+                # After `Connection: close` the old parser takes nothing more.
+                self._parser = httptools.HttpRequestParser(self)
+                data = self._plain_head + data[stop.args[0] :]
+                self._plain_head = b""
+
+    def on_message_begin(self) -> None:
+        self._between = False
+
+    def on_url(self, url: bytes) -> None:
+        self._url += url
+        self._kept_bytes = len(self._url)
+
+    def on_header(self, name: bytes, value: bytes) -> None:
+        if self._incoming is not None:
+            # This is a trailer. No endpoint uses any, and it must not become a header of the next request. If it is a
+            # `Connection`, the parser may take no further request, so the connection ends.
+            self._incoming.keep_alive &= name.lower() != b"connection"
+            return
+        self._kept_bytes += len(name) + len(value)
+        key = name.decode("latin-1").lower()
+        if len(self._headers) >= MAX_HEADERS or self._kept_bytes >= MAX_HEAD_BYTES:
+            self._refusal = plain(431, "the head of the request is too large")
+        elif key in _ONCE and key in self._headers:
+            self._refusal = self._refusal or plain(400, f"400 Bad Request: too many {key} headers")
+        else:
+            self._headers.setdefault(key, value.decode("latin-1").rstrip(" \t"))
+
+    def on_headers_complete(self) -> None:
+        if "upgrade" in self._headers and self._parser.should_upgrade() and self._parser.get_method() != b"CONNECT":
+            self._ignore_upgrade()
+            return
+        path, _, query = self._url.partition(b"?")
+        if not path.startswith(b"/"):
+            path = path_of(path)
+        version = self._parser.get_http_version()
+        if version not in ("1.0", "1.1"):
+            self._refusal = self._refusal or plain(505, "505 HTTP Version Not Supported")
+        in_chunks = "transfer-encoding" in self._headers
+        incoming = self._incoming = Incoming(
+            self._parser.get_method().decode("latin-1"),
+            path,
+            query,
+            self._headers,
+            # A proxy that has passed on chunks from a client of HTTP/1.0 may see the body end elsewhere.
+            keep_alive=self._parser.should_keep_alive() and not (in_chunks and version == "1.0"),
+            chunked=version != "1.0",
+            address=self.address,
+            crowded=self.crowded,
+        )
+        headers, self._headers, self._url, self._head_bytes = self._headers, {}, b"", 0
+        if headers.get("transfer-encoding", "chunked").lower() != "chunked":
+            self._refusal = self._refusal or plain(501, "Unsupported transfer encoding")
+        length = headers.get("content-length", "0")
+        if length == "0" and not in_chunks:
+            return
+        self.deadline = time.monotonic() + BODY_S
+        self._limit = self._answers.body_limit(incoming)
+        if int(length) > self._limit:
+            self._refusal = self._refusal or self._answers.refuse_body(incoming, int(length))
+        if headers.get("expect", "").lower() == "100-continue" and version == "1.1":
+            if self._refusal is not None:
+                self._refuse(self._refusal)
+            elif self._answering is None and not self._ready:
+                self._send(_GO_ON)
+            else:
+                incoming.asks_first = True
+
+    def _ignore_upgrade(self) -> None:
+        """Prepare the same head without its `Upgrade` header for `_parse`. The parser would take
+        the body for data of the other protocol."""
+        headers, self._headers = self._headers, {}
+        del headers["upgrade"]
+        headers["connection"] = "keep-alive" if self._parser.should_keep_alive() else "close"
+        lines = "".join([f"{name}: {value}\r\n" for name, value in headers.items()]).encode("latin-1")
+        version = self._parser.get_http_version().encode()
+        self._plain_head = b"%b %b HTTP/%b\r\n%b\r\n" % (self._parser.get_method(), self._url, version, lines)
+        self._url = b""
+
+    def on_body(self, body: bytes) -> None:
+        self._head_bytes = 0
+        self._size += len(body)
+        self.deadline += len(body) / LEAST_BYTES_PER_S
+        if self._refusal is None and self._size > self._limit and self._incoming is not None:
+            self._refusal = self._answers.refuse_body(self._incoming, self._size)
+        if self._refusal is None and self._incoming is not None:
+            self._refusal = self._memory.hold(self._incoming, len(body))
+            if self._refusal is None:
+                self._parts.append(body)
+                return
+        self._memory.release(self._incoming)
+        self._parts.clear()
+        if self._refusal is not None and self._size > self._limit + MAX_IGNORED_BYTES:
+            self._refuse(self._refusal)
+
+    def on_message_complete(self) -> None:
+        incoming, self._incoming = self._incoming, None
+        self._between, self._head_bytes = True, 0
+        if incoming is None:
+            return
+        if self._parts:
+            incoming.body = self._parts[0] if len(self._parts) == 1 else b"".join(self._parts)
+            self._parts = []
+        self._size = 0
+        if self._ready and self._refusal is None and not self._deaf:
+            self._refusal = self._memory.hold(incoming, PIPELINED_BYTES + self._kept_bytes)
+            if self._refusal is not None:
+                self._memory.release(incoming)
+        if self._refusal is not None:
+            self._refuse(self._refusal)
+        elif self._deaf:
+            self._memory.release(incoming)
+        else:
+            self._ready.append(incoming)
+            self._deaf = not incoming.keep_alive
+
+    # --- answers ------------------------------------------------------------------------------------------------------
+
+    def _answer_next(self) -> None:
+        """Answer the next requests, unless a reply is under way or the client reads too slowly."""
+        while self._ready and self._answering is None and self._transport is not None and self._writable is None:
+            incoming = self._answering = self._ready.popleft()
+            try:
+                answer = incoming.refusal or self._answers.answer(incoming)
+            except Exception as error:
+                answer = plain(500, str(answerable(error)))
+            if isinstance(answer, Reply) and isinstance(answer.body, bytes):
+                self._write(answer, incoming)
+                self._done()
+            elif isinstance(answer, Later):
+                answer.then(self._answered)
+            else:
+                self._task = asyncio.get_running_loop().create_task(self._wait_for(answer, incoming))
+        self._rest()
+
+    def _answered(self, reply: Reply) -> None:
+        if self._answering is not None:
+            self._write(reply, self._answering)
+            self._done()
+            self._answer_next()
+
+    def _done(self) -> None:
+        if self._writable is None or self._transport is None:
+            self._memory.release(self._answering)
+        else:
+            self._unread = self._answering
+        self._answering = self._task = None
+
+    async def _wait_for(self, answer: Reply | Coroutine[None, None, Reply], incoming: Incoming) -> None:
+        try:
+            reply = answer if isinstance(answer, Reply) else await answer
+            if isinstance(reply.body, bytes):
+                self._write(reply, incoming)
+            else:
+                await self._stream(reply, incoming)
+        except Exception as error:
+            answerable(error)
+            self.close()
+        finally:
+            self._done()
+        self._answer_next()
+
+    def _write(self, reply: Reply, incoming: Incoming) -> None:
+        if isinstance(reply.body, bytes) and len(reply.body) > MUCH_UNSENT:
+            reply = self._memory.hold(incoming, len(reply.body)) or reply
+        # A client of HTTP/1.0 waits until the connection ends, unless it is told that the connection stays open.
+        connection = "close" if not incoming.keep_alive else "" if incoming.chunked else "keep-alive"
+        self._send(reply.packed(connection=connection, body=incoming.method != "HEAD"))
+        if not incoming.keep_alive:
+            self.close()
+
+    def _send(self, data: bytes) -> None:
+        if self._transport is not None:
+            self._transport.write(data)
+
+    async def _stream(self, reply: Reply, incoming: Incoming) -> None:
+        """Send a reply part by part. If the client disconnects, this task is cancelled, which closes the stream."""
+        close = not (incoming.keep_alive and incoming.chunked)
+        self._send(reply.head(close=close, chunked=incoming.chunked))
+        async with contextlib.aclosing(cast(AsyncGenerator[bytes], reply.body)) as parts:
+            async for part in parts:
+                if self._writable is not None:
+                    await self._writable.wait()
+                if part:
+                    self._send(b"%x\r\n%b\r\n" % (len(part), part) if incoming.chunked else part)
+        if incoming.chunked:
+            self._send(b"0\r\n\r\n")
+        if close:
+            self.close()
+
+    def _rest(self) -> None:
+        """Pause or resume reading, and set the deadline for what comes next."""
+        transport = self._transport
+        if transport is None or transport.is_closing():
+            return
+        if self._half_closed:
+            if self._answering is None and not self._ready:
+                self.close()
+            return
+        # Reading goes on while a request is answered, or nobody would notice that the client disconnects. It pauses once
+        # another request waits.
+        if self._paused != bool(self._ready):
+            self._paused = not self._paused
+            (transport.pause_reading if self._paused else transport.resume_reading)()
+        if self._writable is not None:
+            return
+        if self._answering is not None:
+            self.deadline = math.inf
+        elif self._between and not self._head_bytes:
+            self.deadline = time.monotonic() + self._idle_s
+        elif self.deadline == math.inf:  # this request has begun to come in while another one was answered
+            self.deadline = time.monotonic() + (HEAD_S if self._incoming is None else BODY_S)
+        if self._answering is None and self._incoming is not None and self._incoming.asks_first:
+            self._incoming.asks_first = False
+            self._send(_GO_ON)
+
+    # --- the end ------------------------------------------------------------------------------------------------------
+
+    def expire(self) -> None:
+        """End the connection after its deadline. A client that has begun a request is told so."""
+        if self._writable is not None or (self._transport is not None and self._transport.is_closing()):
+            self.abort()
+        elif not self._half_closed and (not self._between or self._head_bytes):
+            self._refuse(plain(408, "the request came too slowly"))
+            self._answer_next()
+        elif self.crowded is not None and not self._half_closed:
+            self.refuse(self.crowded)
+        else:
+            self.close()
+
+    def close(self) -> None:
+        """Close the connection once all replies are sent. Requests that wait are dropped: the
+        client was told that the connection ends, and may have sent them elsewhere."""
+        self.deadline = time.monotonic() + WRITE_S
+        self._deaf = True
+        while self._ready:
+            self._memory.release(self._ready.popleft())
+        if self._transport is not None:
+            self._transport.close()
+
+    def abort(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+        if self._transport is not None:
+            self._transport.abort()
+
+    def refuse(self, reply: Reply) -> None:
+        """Send this reply and close the connection, whatever the client asks for."""
+        self._refuse(reply)
+        self._answer_next()
+
+    def _refuse(self, reply: Reply) -> None:
+        """Put a refusal into the queue, after which the connection is closed."""
+        if not self._deaf:
+            self._deaf = True
+            self._memory.release(self._incoming)
+            self._incoming, self._refusal, self._head_bytes = None, None, 0
+            self._parts.clear()
+            self._ready.append(Incoming("", b"", b"", refusal=reply, keep_alive=False))

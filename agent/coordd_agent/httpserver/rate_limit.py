@@ -1,0 +1,58 @@
+"""Limits the requests per second of each token and of each other host.
+
+With `per_second = 100` a token bucket holds 200 requests, and 100 are added each second. Management
+tokens have no limit, so that operators get through a flood.
+"""
+
+import time
+from collections import OrderedDict
+from collections.abc import Callable, Hashable
+
+from coordd.quotas import token_key
+from coordd_agent.limits import record_refusal
+
+BURST_S = 2.0
+MOST_BUCKETS = 8_192
+"""The least recently used buckets go first, and are full if they are needed again."""
+
+
+def other_host(address: str) -> str:
+    """Return the client's address, or "" if the client runs on this host."""
+    return "" if address.startswith("127.") or address == "::1" else address
+
+
+class Rates:
+    def __init__(
+        self, per_second: int, unbounded: Callable[[str], bool], clock: Callable[[], float] = time.monotonic
+    ) -> None:
+        """Allow so many requests per second, or any number if it is 0. `unbounded` returns whether
+        a token is known to be a management token."""
+        self.per_second = per_second
+        self._unbounded = unbounded
+        self._clock = clock
+        self._buckets: OrderedDict[tuple[str, Hashable], tuple[float, float]] = OrderedDict()
+        """By kind ("token" or "host") and name: the requests left, and when that was calculated."""
+
+    def allow(self, token: str, host: str) -> bool:
+        """Count a request, and return whether it is allowed. `host` is "" for this host, whose
+        programs are limited by their tokens alone."""
+        if not self.per_second or self._unbounded(token):
+            return True
+        keys: list[tuple[str, Hashable]] = [("token", token_key(token))] if token else []
+        keys += [("host", host)] if host else []
+        now = self._clock()
+        filled = [(key, self._filled(key, now)) for key in keys]
+        allowed = all(left >= 1 for _, left in filled)
+        for key, left in filled:
+            self._buckets[key] = (left - allowed, now)
+            self._buckets.move_to_end(key)
+        while len(self._buckets) > MOST_BUCKETS:
+            self._buckets.popitem(last=False)
+        if not allowed:
+            record_refusal("rate", f"more than {self.per_second} requests per second", setting="http.requests_per_s")
+        return allowed
+
+    def _filled(self, key: tuple[str, Hashable], now: float) -> float:
+        most = self.per_second * BURST_S
+        left, at = self._buckets.get(key, (most, now))
+        return min(most, left + (now - at) * self.per_second)

@@ -1,0 +1,127 @@
+"""An HTTP reply with Consul's headers, and how it is written."""
+
+import gzip as gzip_module
+import re
+import time
+from collections.abc import AsyncIterable, Coroutine, Mapping
+from email.utils import formatdate
+from functools import lru_cache
+from http import HTTPStatus
+from typing import TypeAlias
+
+import msgspec
+
+from coordd.messages.client import Consistency, ReadResult
+from coordd_agent.consul.endpoint import Answer
+from coordd_agent.consul.errors import HttpError
+from coordd_agent.future import Later
+
+LEAST_GZIP_BYTES = 1400
+"""Bodies that are smaller are not compressed: they would not get much smaller."""
+TEXT = "text/plain; charset=utf-8"
+INDEX = "X-Consul-Index"
+REASON = "X-Coordd-Reason"
+"""The header that says which right the token lacks, where Consul's text does not."""
+ABOUT_NO_READ = {INDEX: "1", "X-Consul-KnownLeader": "false", "X-Consul-LastContact": "0"}
+"""Headers of a read that has failed."""
+LEVELS: dict[Consistency, str] = {"default": "leader", "consistent": "consistent", "stale": "stale"}
+"""Consul's name of each consistency level."""
+_LINE_BREAKS = re.compile(r"[\r\n]+")
+_CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
+
+
+class Reply(msgspec.Struct):
+    status: int
+    body: bytes | AsyncIterable[bytes] = b""
+    headers: dict[str, str] = {}
+    _packed: bytes = b""
+    """The reply as bytes, without status line and date. One reply may go to many clients."""
+
+    def packed(self, *, connection: str = "", body: bool = True) -> bytes:
+        """Return the whole reply as bytes. With `body=False` the body is left out, as HEAD needs
+        it."""
+        first = _first_lines(self.status, int(time.time()))
+        if self._packed and body and not connection:
+            return first + self._packed
+        content = self.body if isinstance(self.body, bytes) else b""
+        packed = self._head(f"Content-Length: {len(content)}\r\n", connection) + (content if body else b"")
+        if body and not connection:
+            self._packed = packed
+        return first + packed
+
+    def head(self, *, close: bool, chunked: bool) -> bytes:
+        """Return the head of a reply whose body has no known length."""
+        first = _first_lines(self.status, int(time.time()))
+        return first + self._head("Transfer-Encoding: chunked\r\n" if chunked else "", "close" if close else "")
+
+    def _head(self, length: str, connection: str) -> bytes:
+        lines = "".join([f"{name}: {value}\r\n" for name, value in self.headers.items()])
+        if not "".join(self.headers.values()).isprintable():  # values may quote a request
+            lines = "".join([f"{name}: {_escaped(value)}\r\n" for name, value in self.headers.items()])
+        end = f"Connection: {connection}\r\n\r\n" if connection else "\r\n"
+        return f"{lines}{length}{end}".encode("latin-1", "replace")
+
+
+def _escaped(value: str) -> str:
+    """Return a header value with spaces for its line breaks, and other control characters escaped."""
+    return _CONTROL.sub(lambda match: f"\\x{ord(match[0]):02x}", _LINE_BREAKS.sub(" ", value))
+
+
+@lru_cache(maxsize=64)
+def _first_lines(status: int, now: int) -> bytes:
+    reason = HTTPStatus(status).phrase if status in HTTPStatus._value2member_map_ else ""
+    return f"HTTP/1.1 {status} {reason}\r\nDate: {formatdate(now, usegmt=True)}\r\n".encode()
+
+
+def plain(status: int, text: str) -> Reply:
+    return of_error(HttpError(status, text))
+
+
+def of_answer(answer: Answer, about: Mapping[str, str], *, pretty: bool = False, gzip: bool = False) -> Reply:
+    body = answer.body
+    if not isinstance(body, bytes | AsyncIterable):
+        body = msgspec.json.encode(body)
+        if pretty:
+            body = msgspec.json.format(body, indent=4) + b"\n"
+    headers = {**about, **answer.headers}
+    if answer.content_type and (body or answer.content_type != "application/json"):
+        headers["Content-Type"] = answer.content_type
+        headers["X-Content-Type-Options"] = "nosniff"
+    if gzip and isinstance(body, bytes) and len(body) >= LEAST_GZIP_BYTES:
+        body = gzip_module.compress(body, 1, mtime=0)
+        headers["Content-Encoding"] = "gzip"
+    return Reply(answer.status, body, headers)
+
+
+def of_error(error: HttpError, about: Mapping[str, str] = {}) -> Reply:
+    headers = {**about}
+    if error.text:
+        headers |= {"Content-Type": TEXT, "X-Content-Type-Options": "nosniff"}
+    return Reply(error.status, error.text.encode(errors="replace"), headers)
+
+
+def about_read(found: ReadResult, consistency: Consistency, token: str) -> dict[str, str]:
+    headers = {
+        INDEX: str(max(1, found.index)),
+        "X-Consul-KnownLeader": "true" if found.known_leader else "false",
+        "X-Consul-LastContact": str(max(0, found.age_ms)),
+        "X-Consul-Effective-Consistency": LEVELS[consistency],
+        "X-Consul-Query-Backend": "blocking-query",
+    }
+    return headers | about_rights(found.filtered, token)
+
+
+def about_rights(filtered: bool, token: str) -> dict[str, str]:
+    """Tell clients that have shown a token if they may not see all results."""
+    return {"X-Consul-Results-Filtered-By-ACLs": "true"} if filtered and token else {}
+
+
+Promised: TypeAlias = Reply | Coroutine[None, None, Reply] | Later[Reply]
+"""A reply, or what will give it."""
+
+
+async def settled(answer: Promised) -> Reply:
+    """Wait for an answer of `Answers`."""
+    if isinstance(answer, Later):
+        return await answer.future()
+    return answer if isinstance(answer, Reply) else await answer

@@ -1,0 +1,61 @@
+"""A request as it was received: method, path, headers and body, not yet matched to an endpoint."""
+
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+
+from coordd.quotas import Caller
+from coordd_agent.consul.errors import HttpError
+from coordd_agent.consul.parameters import parse_query
+from coordd_agent.httpserver.reply import Reply
+
+
+class Incoming(msgspec.Struct):
+    method: str
+    path: bytes
+    """The path as it was sent, with its `%` escapes."""
+    query: bytes
+    headers: dict[str, str] = {}
+    """By name in lower case. Of several headers with one name the first counts, as in Consul."""
+    body: bytes = b""
+    held: int = 0
+    """Bytes of the body, and of a large reply, that `BodyMemory` has counted for this request."""
+    holder: Caller = ()
+    """The shares against which `held` counts."""
+    refusal: Reply | None = None
+    """The reply to a request that was refused before it was read to its end."""
+    keep_alive: bool = True
+    chunked: bool = True
+    """Whether the client understands a reply in chunks. Clients of HTTP/1.0 do not."""
+    asks_first: bool = False
+    """Whether the client waits for `100 Continue` before it sends the body."""
+    address: str = ""
+    crowded: Reply | None = None
+    """The refusal for a request over a surplus connection, unless it has a management token."""
+
+    ends_with_client: bool = False
+    """Whether the request is cancelled when the client disconnects. A GET is in any case."""
+
+    place: Any = None
+    """What the `Application` has found out about the path, so that it looks only once."""
+
+    _token: str | None = None
+
+    @property
+    def token(self) -> str:
+        """The secret in `?token=`, `X-Consul-Token` or `Authorization: Bearer`, in this order, or
+        ""."""
+        if self._token is None:
+            self._token = self._shown_token()
+        return self._token
+
+    def _shown_token(self) -> str:
+        if b"token=" in self.query:
+            with suppress(HttpError):
+                if given := parse_query(self.query).get("token", [""])[0]:
+                    return given
+        if token := self.headers.get("x-consul-token"):
+            return token
+        scheme, _, token = self.headers.get("authorization", "").partition(" ")
+        return token.split()[0] if scheme.lower() == "bearer" and token.strip() else ""

@@ -1,0 +1,300 @@
+"""The HTTP server: accepts connections, limits their number and ends those that take too long.
+
+64 connections beyond the limits are let in, but only requests with a management token are answered
+there (`crowded`): an operator may need one to find out what is wrong.
+
+All listeners together leave a quarter of the process's file descriptors to checks, files, DNS and
+the local socket: libzmq aborts the process if it can't accept a connection there. So the server
+accepts connections itself, and closes a surplus one before it accepts the next. asyncio's server
+would report them only later, and those with TLS only after the handshake.
+"""
+
+import asyncio
+import contextlib
+import dataclasses
+import logging
+import resource
+import socket
+import ssl
+import time
+from collections import Counter
+from collections.abc import Callable, Container
+from functools import partial
+from types import TracebackType
+from typing import Any, NamedTuple, Protocol
+
+from coordd.errors import InUseError
+from coordd.quotas import OF_HOST
+from coordd.settings.config import split_address
+from coordd_agent.httpserver.protocol import MAX_HEAD_BYTES, Answers, BodyMemory, Connection
+from coordd_agent.httpserver.rate_limit import other_host
+from coordd_agent.httpserver.reply import Reply, plain
+from coordd_agent.limits import record_refusal
+from coordd_agent.settings import HttpSettings
+
+log = logging.getLogger(__name__)
+
+BACKLOG = 4096
+ACCEPTS_PER_TURN = 128
+MIN_RESERVED_DESCRIPTORS = 128
+FOR_MANAGEMENT = 64
+"""How many surplus connections there may be. They are for management tokens."""
+SHOW_S = 2.0
+"""Time for a surplus connection to begin its first request."""
+NO_FILES_S = 1.0
+"""Pause after a connection could not be accepted, as when there are too many open files."""
+LOOK_S = 1.0
+"""How often deadlines are checked."""
+HANDSHAKE_S = 10.0
+"""Time for the whole handshake."""
+_TOO_MANY = "Your IP is issuing too many concurrent connections, please rate limit your calls"
+_LISTENERS: set["HttpServer"] = set()
+"""The running servers, which share the process's file descriptors."""
+
+
+class Counted(Protocol):
+    """What counts against the limits: a connection, or the TLS handshake before it."""
+
+    address: str
+    deadline: float
+    """When the server is to call `expire`, by the monotonic clock."""
+    crowded: Reply | None
+
+    def refuse(self, reply: Reply) -> None: ...
+
+    def expire(self) -> None: ...
+
+    def abort(self) -> None: ...
+
+
+class _Limit(NamedTuple):
+    name: str
+    reason: str
+    setting: str
+
+
+class Speaks(Protocol):
+    """Makes the protocol object of a new connection. `Connection` is one."""
+
+    def __call__(
+        self,
+        answers: Answers,
+        idle_s: float,
+        on_begin: Callable[[Any], None],
+        on_end: Callable[[Any], None],
+        memory: BodyMemory,
+        /,
+    ) -> asyncio.Protocol: ...
+
+
+def bind(address: str, setting: str = "http.address") -> socket.socket:
+    """Return a socket that listens there. `setting` names the address in the error. Raises:
+    InUseError."""
+    host, port = split_address(address)
+    listener = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_STREAM)
+    try:
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        listener.bind((host, port))
+        listener.listen(BACKLOG)
+    except OSError as error:
+        listener.close()
+        text = error.strerror or str(error)
+        raise InUseError(f"{setting} {address} can't be used: {text.lower()}") from error
+    listener.setblocking(False)
+    return listener
+
+
+def for_etcd(settings: HttpSettings) -> HttpSettings:
+    """Return the limits of etcd's API. The default limit per address is Consul's, and does not apply
+    there: Kubernetes' API server opens a connection for each kind of object."""
+    if settings.connections_per_address != HttpSettings().connections_per_address:
+        return settings
+    share = int(OF_HOST.part * settings.connections)
+    return dataclasses.replace(settings, connections_per_address=max(share, settings.connections_per_address))
+
+
+def descriptors_for_connections() -> int:
+    """Return how many connections all listeners of this process may have together."""
+    limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return max(limit // 4, limit - max(MIN_RESERVED_DESCRIPTORS, limit // 4))
+
+
+class Handshake:
+    """An accepted connection until its protocol takes over, which with TLS is after the handshake.
+    It counts against the limits, or a client could open any number and never begin the handshake."""
+
+    def __init__(self, client: socket.socket, address: str, tls: ssl.SSLContext | None) -> None:
+        self.address = address
+        self.deadline = time.monotonic() + HANDSHAKE_S
+        self.crowded: Reply | None = None
+        self._client = client
+        self._tls = tls
+        self._task: asyncio.Task[None] | None = None
+        self._has_transport = False
+
+    def begin(self, http: Callable[[], asyncio.Protocol], on_end: Callable[[], None]) -> None:
+        """`http` makes the protocol that takes over the connection. `on_end` is called in any case."""
+        if self._client.fileno() < 0:
+            on_end()
+            return
+        self._task = asyncio.get_running_loop().create_task(self._run(http))
+        self._task.add_done_callback(lambda _: on_end())
+
+    async def _run(self, http: Callable[[], asyncio.Protocol]) -> None:
+        self._has_transport = True
+        try:
+            await asyncio.get_running_loop().connect_accepted_socket(http, self._client, ssl=self._tls)
+        except OSError:
+            self._client.close()  # the client speaks no TLS, lacks a valid certificate, or has disconnected
+
+    def expire(self) -> None:
+        self.abort()
+
+    def refuse(self, reply: Reply) -> None:
+        """Close the connection. With TLS, the client could not read a reply yet."""
+        if self._tls is None:
+            with contextlib.suppress(OSError):
+                self._client.send(reply.packed(connection="close", body=True))
+                self._client.recv(MAX_HEAD_BYTES)  # unread data would turn the close into a reset
+        self.abort()
+
+    def abort(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+        if not self._has_transport:
+            self._client.close()
+
+
+class HttpServer:
+    """Serves HTTP inside `async with HttpServer(…)`, and closes the listening socket at the end."""
+
+    def __init__(
+        self,
+        answers: Answers,
+        settings: HttpSettings,
+        listener: socket.socket,
+        tls: ssl.SSLContext | None = None,
+        unbounded: Callable[[str], bool] = lambda token: False,
+        speaks: Speaks = Connection,
+        accepted: Container[str] = (),
+    ) -> None:
+        """`unbounded` returns whether a token is known to be a management token. `accepted` has the
+        tokens that are known to be valid."""
+        self._speaks = speaks
+        self._answers = answers
+        self._settings = settings
+        self._listener = listener
+        self._tls = tls
+        self.memory = BodyMemory(unbounded, accepted=accepted)
+        self._connections: set[Counted] = set()
+        self._crowded: set[Counted] = set()
+        """The surplus connections. They are in `_connections` too."""
+        self._by_address: Counter[str] = Counter()
+        """Connections of each client address, without the surplus ones."""
+        self._descriptors = descriptors_for_connections()
+        self._retry: asyncio.TimerHandle | None = None
+        self._looking: asyncio.TimerHandle | None = None
+
+    def __len__(self) -> int:
+        return len(self._connections)
+
+    @property
+    def address(self) -> str:
+        host, port, *_ = self._listener.getsockname()
+        return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+    async def __aenter__(self) -> "HttpServer":
+        _LISTENERS.add(self)
+        self._listen()
+        self._looking = asyncio.get_running_loop().call_later(LOOK_S, self._look)
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        _LISTENERS.discard(self)
+        for timer in (self._looking, self._retry):
+            if timer is not None:
+                timer.cancel()
+        asyncio.get_running_loop().remove_reader(self._listener.fileno())
+        self._listener.close()
+        for connection in list(self._connections):
+            connection.abort()
+
+    def _connection(self, handshake: Handshake) -> asyncio.Protocol:
+        """Make the protocol object of a new connection, which takes the place of its `handshake`."""
+
+        def begun(connection: Counted) -> None:
+            self._ended(handshake)
+            self._begun(connection, is_recorded=handshake.crowded is not None)
+
+        return self._speaks(self._answers, self._settings.idle_s, begun, self._ended, self.memory)
+
+    def _listen(self) -> None:
+        asyncio.get_running_loop().add_reader(self._listener.fileno(), self._accept)
+
+    def _accept(self) -> None:
+        for _ in range(ACCEPTS_PER_TURN):
+            try:
+                client, peer = self._listener.accept()
+            except (BlockingIOError, ConnectionAbortedError):
+                return
+            except OSError as error:
+                log.warning("no connection can be accepted: %s", error.strerror or error)
+                loop = asyncio.get_running_loop()
+                loop.remove_reader(self._listener.fileno())
+                self._retry = loop.call_later(NO_FILES_S, self._listen)
+                return
+            client.setblocking(False)
+            handshake = Handshake(client, str(peer[0]), self._tls)
+            self._begun(handshake)
+            handshake.begin(partial(self._connection, handshake), partial(self._ended, handshake))
+
+    def _begun(self, connection: Counted, *, is_recorded: bool = False) -> None:
+        """Count a connection. `is_recorded` says that its refusal is in the metrics already."""
+        limit = self._reached_limit(connection.address)
+        self._connections.add(connection)
+        if limit is None:
+            self._by_address[connection.address] += 1
+            return
+        if not is_recorded:
+            record_refusal(limit.name, limit.reason, setting=limit.setting)
+        self._crowded.add(connection)
+        if len(self._crowded) > FOR_MANAGEMENT or sum(map(len, _LISTENERS)) > self._descriptors:
+            connection.refuse(plain(429, _TOO_MANY))
+        else:
+            connection.crowded = plain(429, _TOO_MANY)
+            connection.deadline = time.monotonic() + SHOW_S
+
+    def _reached_limit(self, address: str) -> _Limit | None:
+        """Return the limit that one more connection from this address would exceed, or None."""
+        maximum, per_address = self._settings.connections, self._settings.connections_per_address
+        if self._by_address[address] >= per_address and other_host(address):
+            reason = f"{address} has {per_address} connections"
+            return _Limit("connections_per_address", reason, "http.connections_per_address")
+        if len(self._connections) - len(self._crowded) >= maximum:
+            return _Limit("connections", f"the listener has {maximum} connections", "http.connections")
+        usable = self._descriptors - min(FOR_MANAGEMENT, self._descriptors // 8)
+        if sum(len(server) - len(server._crowded) for server in _LISTENERS) >= usable:
+            return _Limit(
+                "file_descriptors", f"file descriptors allow {usable} connections", "LimitNOFILE or ulimit -n"
+            )
+        return None
+
+    def _ended(self, connection: Counted) -> None:
+        if connection not in self._connections:
+            return
+        self._connections.discard(connection)
+        if connection in self._crowded:
+            self._crowded.discard(connection)
+            return
+        self._by_address[connection.address] -= 1
+        if not self._by_address[connection.address]:
+            del self._by_address[connection.address]
+
+    def _look(self) -> None:
+        self._descriptors = descriptors_for_connections()  # `prlimit` can change it at any time
+        now = time.monotonic()
+        for connection in [one for one in self._connections if one.deadline < now]:
+            connection.expire()
+        self._looking = asyncio.get_running_loop().call_later(LOOK_S, self._look)

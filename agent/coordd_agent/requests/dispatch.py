@@ -1,0 +1,314 @@
+"""The way of every request to its answer, with the same limits, permissions and errors over the
+local socket and over HTTP.
+
+The agent answers what concerns its own services and checks, and sends everything else to the
+cluster with the caller's token. Reads are shared (`shared_reads.py`). One that waits for a change waits in
+the agent, on a shared subscription.
+
+Beyond `MAX_REQUESTS`, the local socket and Consul's API refuse requests, and their clients retry.
+etcd's clients don't, so their requests wait in a queue (`Requests.queued`).
+"""
+
+import asyncio
+import contextlib
+import copy
+import time
+from collections.abc import Awaitable, Callable
+from typing import Any, NamedTuple, TypeAlias, TypeVar
+
+from coordd.access.authorizer import ALLOW_ALL
+from coordd.backoff import time_to_work
+from coordd.client import request_types
+from coordd.errors import CoorddError, InvalidError, NoLeaderError, TimedOutError
+from coordd.messages.client import Body, Read, ReadResult, ReplyBody, Servers, ServersRequest, Write, Written
+from coordd.messages.command import Failure
+from coordd.messages.local import LocalBody
+from coordd.messages.query import Query, ResolveToken
+from coordd.quotas import Held
+from coordd.types import Index
+from coordd_agent.access.authorizers import Authorizers
+from coordd_agent.access.quotas import TokenQuota
+from coordd_agent.cluster.client import ClusterClient
+from coordd_agent.cluster.remote import Distant
+from coordd_agent.cluster.shared_reads import SharedReads
+from coordd_agent.cluster.subscriptions import QUERY_BYTES, StartTask, Subscriptions, encoded_size
+from coordd_agent.future import Later
+from coordd_agent.internal_errors import answerable
+from coordd_agent.requests.local_requests import LocalRequests
+
+MAX_REQUESTS = 1024
+"""Limit for requests at the same time, not counting reads that wait for a change."""
+MAX_REMOTE_REQUESTS = 512
+"""The same for one remote datacenter: a server passes on no more for one connection."""
+MAX_SENT_FROM_QUEUE = 512
+"""The same for requests that wait in a queue instead of being refused."""
+_REQUEST_BYTES = 256 * 1024
+"""A request counts once more for each so many bytes."""
+MAX_WAITING = 20_000
+_MIN_BUDGET_S = 0.001
+LAG_S = 0.05
+"""Pause before asking a server again that has not applied the change yet."""
+
+_LOOKS = 4
+"""How often a server, which may be a little behind, is asked for its index before a cluster counts as another one."""
+
+T = TypeVar("T")
+AnyBody: TypeAlias = Body | LocalBody
+
+OF_THIS_HOST = "this concerns the agent's own host: ask for it without another datacenter"
+
+
+def time_left(deadline: float) -> float:
+    """Return the seconds until a deadline of the monotonic clock. Raises: TimedOutError."""
+    left = deadline - time.monotonic()
+    if left <= 0:
+        raise TimedOutError("the request's time is over")
+    return left
+
+
+def _unwrap(reply: T | CoorddError) -> T:
+    if isinstance(reply, CoorddError):
+        raise reply.with_traceback(None)
+    return reply
+
+
+async def _report(request: Awaitable[ReplyBody], then: Callable[[Any], None]) -> None:
+    """Call `then` with the request's reply or error."""
+    reply: ReplyBody | CoorddError
+    try:
+        reply = await request
+    except Exception as error:
+        reply = answerable(error)
+    then(reply)
+
+
+class Cached(NamedTuple):
+    result: ReadResult
+    hit: bool
+    """Whether the result was there before the request."""
+    age_s: float
+    """How many seconds ago the result was last known to be up to date."""
+
+
+class Requests:
+    def __init__(
+        self,
+        cluster: ClusterClient,
+        subscriptions: Subscriptions,
+        authorizers: Authorizers,
+        own: LocalRequests | None,
+        start_task: StartTask,
+    ) -> None:
+        """`own` answers what concerns this host, or is None for another datacenter."""
+        maximum = MAX_REMOTE_REQUESTS if isinstance(cluster, Distant) else MAX_REQUESTS
+        self._open = TokenQuota("requests", maximum, "requests at once", authorizers, _REQUEST_BYTES)
+        self._waits = TokenQuota("waiting_reads", MAX_WAITING, "reads that wait for a change", authorizers, QUERY_BYTES)
+        self._queues = False
+        self._cluster = cluster
+        self._subscriptions = subscriptions
+        self._reads = SharedReads(cluster)
+        self._authorizers = authorizers
+        self._own = own
+        self._start_task = start_task
+        self._looking: asyncio.Task[None] | None = None
+        self._reached: Index | None = None
+        """The index that a server had reached when it was last asked, or None if it did not answer."""
+
+    @property
+    def waiting(self) -> int:
+        return len(self._waits)
+
+    def queued(self) -> "Requests":
+        """Return a copy whose `ask` and `write` wait for a free slot instead of raising BusyError.
+        It has its own quota, so a long queue takes no slots from other APIs."""
+        other = copy.copy(self)
+        other._open = TokenQuota("queued_calls", MAX_SENT_FROM_QUEUE, "calls", self._authorizers, _REQUEST_BYTES)
+        other._queues = True
+        return other
+
+    async def ask(self, body: AnyBody, token: str, budget_s: float, server: str = "") -> ReplyBody:
+        """Answer a request within `budget_s`. `server` is the client address of the only one that
+        can answer, if there is such a one. Raises: RequestError, or TransportError once the
+        agent stops."""
+        if isinstance(body, Read) and body.waits:
+            return await self._wait(body, token, budget_s)
+        held, budget_s = await self._admit(body, token, budget_s)
+        if isinstance(body, Read):
+            shared = self._reads.join(body, token, budget_s)
+            shared.then(lambda reply: self._finish(held, token, reply))  # a read continues if its caller is cancelled
+            return _unwrap(await shared.future())
+        try:
+            if isinstance(body, LocalBody):
+                if self._own is None:
+                    raise InvalidError(OF_THIS_HOST)
+                return await self._own.answer(body, await self._authorizers.of(token), budget_s)
+            reply = await self._cluster.ask(request_types.relay(body, token, budget_s, server))
+            self._accept(token, reply)
+            return reply
+        finally:
+            self._open.release(held)
+
+    def join(self, body: Read, token: str, budget_s: float) -> Later[ReadResult | CoorddError]:
+        """Do the same as `ask` for a read, without a task for each caller. Callers who share a read
+        take one place together. Raises: BusyError, or TransportError once the agent stops."""
+        size = encoded_size(body)
+        if self._open.needs_lookup(token, size):
+            later: Later[ReadResult | CoorddError] = Later()
+            self._start_task(_report(self.ask(body, token, budget_s), later.come))
+            return later
+        held = self._open.acquire(token, size)
+        known = len(self._reads)
+        found = self._reads.join(body, token, budget_s)
+        if len(self._reads) > known:
+            found.then(lambda reply: self._finish(held, token, reply))
+        else:
+            self._open.release(held)
+        return found
+
+    def post(self, body: Write, token: str, budget_s: float, then: Callable[[ReplyBody | CoorddError], None]) -> None:
+        """Do the same as `ask` for a write, and call `then` with the answer or the error. Raises:
+        BusyError, or TransportError once the agent stops; `then` is not called."""
+        size = len(body.command)
+        if self._open.needs_lookup(token, size):
+            self._start_task(_report(self.write(body, token, budget_s), then))
+        else:
+            self._post(self._open.acquire(token, size), body, token, budget_s, then)
+
+    async def write(self, body: Write, token: str, budget_s: float) -> ReplyBody:
+        """Do the same as `ask` for a write. If the caller is cancelled, the write goes on."""
+        held, budget_s = await self._admit(body, token, budget_s)
+        answer: asyncio.Future[ReplyBody | CoorddError] = asyncio.get_running_loop().create_future()
+        self._post(held, body, token, budget_s, lambda reply: None if answer.done() else answer.set_result(reply))
+        return _unwrap(await answer)
+
+    async def wait_there(self, body: Read, token: str, budget_s: float) -> ReplyBody:
+        """Send a read that waits at a server, and tells what has changed. Raises: as `ask`."""
+        size = encoded_size(body)
+        with contextlib.ExitStack() as stack:
+            for quota in (self._waits, self._subscriptions.places):
+                await quota.authenticate(token, size)
+                stack.callback(quota.release, quota.acquire(token, size))
+            return await self._cluster.ask(request_types.relay(body, token, budget_s))
+
+    async def _admit(self, body: AnyBody, token: str, budget_s: float) -> tuple[Held, float]:
+        """Return the request's slots and its remaining time. Raises: BusyError, TimedOutError."""
+        size = len(body.command) if isinstance(body, Write) else encoded_size(body)
+        if not self._queues and not self._open.needs_lookup(token, size):
+            return self._open.acquire(token, size), budget_s
+        deadline = time.monotonic() + budget_s
+        if self._queues:
+            # Each kind of request has a lane, so keepalives and health probes don't wait for a burst of writes.
+            held = await self._open.wait(token, size, type(body.query if isinstance(body, Read) else body), budget_s)
+        else:
+            await self._open.authenticate(token, size)
+            held = self._open.acquire(token, size)
+        return held, max(_MIN_BUDGET_S, deadline - time.monotonic())
+
+    def _post(
+        self, held: Held, body: Write, token: str, budget_s: float, then: Callable[[ReplyBody | CoorddError], None]
+    ) -> None:
+        def answered(reply: ReplyBody | CoorddError) -> None:
+            self._finish(held, token, reply)
+            then(reply)
+
+        try:
+            self._cluster.post(body, answered, token=token, timeout=budget_s)
+        except BaseException:
+            self._open.release(held)
+            raise
+
+    def _finish(self, held: Held, token: str, reply: ReplyBody | CoorddError) -> None:
+        self._accept(token, reply)
+        self._open.release(held)
+
+    def _accept(self, token: str, reply: ReplyBody | CoorddError) -> None:
+        """Give the token its own share if the reply proves that it is valid."""
+        if type(reply) is ReadResult or (type(reply) is Written and type(reply.result) is not Failure):
+            self._authorizers.accept(token)
+
+    async def cached(self, query: Query, token: str, budget_s: float) -> Cached:
+        """Return what this token was last shown, even while no server can be reached. Raises: as
+        `ask`."""
+        try:
+            async with asyncio.timeout(budget_s):
+                view, hit = await self._subscriptions.latest(query, token)
+        except TimeoutError:
+            raise NoLeaderError("no server can be reached, and the agent has no earlier answer") from None
+        age_s = self._subscriptions.silence_s
+        value = view.value
+        if self._own is not None and self._own.overlay is not None:
+            value = self._own.overlay.apply(query, value, self._authorizers.known(token))
+        result = ReadResult(
+            view.changed or view.index, value, int(age_s * 1000), known_leader=not age_s, filtered=view.filtered
+        )
+        return Cached(result, hit, age_s)
+
+    async def ask_as_user(self, body: AnyBody, token: str, budget_s: float) -> ReplyBody:
+        """Do the same as `ask` for a program of the agent's own user, which could read the agent's
+        token. So without a token it may do everything at the agent, and the catalog decides what
+        the agent may register."""
+        if not token and isinstance(body, LocalBody) and self._own is not None:
+            return await self._own.answer(body, ALLOW_ALL, budget_s)
+        return await self.ask(body, token, budget_s)
+
+    async def _wait(self, body: Read, token: str, budget_s: float) -> ReadResult:
+        """Wait for a change, then read anew: the subscription's result may be older than something
+        that was acknowledged before the caller asked."""
+        size = encoded_size(body)
+        await self._waits.authenticate(token, size)
+        held = self._waits.acquire(token, size)
+        read: Later[ReadResult | CoorddError] | None = None
+        try:
+            loop = asyncio.get_running_loop()
+            deadline = loop.time() + budget_s
+            until = loop.time() + min(body.wait_ms / 1000, time_to_work(budget_s, share=0.2))
+            past, known, view = body.index, body.index, None
+            while True:
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout_at(until):
+                        view = await self._subscriptions.wait_past(body.query, token, past, known)
+                read = self._reads.join(body, token, deadline - loop.time(), woken=True)
+                found = _unwrap(await read.future())
+                if found.index > body.index or loop.time() >= until:
+                    return found
+                if view is not None and view.index < known:
+                    if found.index < body.index and await self._is_of_another_cluster(body.index, until):
+                        return found
+                    known = 0  # the view came from a server that is a little behind
+                elif view is not None and not view.changed:
+                    past = view.index  # something else has changed: wait for the next view
+                else:
+                    await asyncio.sleep(LAG_S)
+        finally:
+            if read is None:
+                self._waits.release(held)
+            else:  # a read continues if its caller is cancelled
+                read.then(lambda _: self._waits.release(held))
+
+    async def _is_of_another_cluster(self, index: Index, until: float) -> bool:
+        """Return whether the servers have not reached this index. Then it is from a cluster that
+        was lost, and the caller might wait very long for a change."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout_at(until):
+                for _ in range(_LOOKS):
+                    if self._looking is None or self._looking.done():  # otherwise that look is shared
+                        self._looking = self._start_task(self._look())
+                    await asyncio.wait((self._looking,))
+                    if self._reached is None or self._reached >= index:
+                        return False
+                    await asyncio.sleep(LAG_S)
+        return True
+
+    async def _look(self) -> None:
+        try:
+            self._reached = await self._applied_index()
+        except CoorddError:
+            self._reached = None
+
+    async def _applied_index(self) -> Index | None:
+        """Return a server's applied index, or None if it does not report one. This needs no permission."""
+        if isinstance(self._cluster, Distant):  # remote views carry only the index of their own result
+            state = request_types.expect(await self._cluster.request(ServersRequest(state=True)), Servers).state
+            return state.applied if state is not None else None
+        async with contextlib.aclosing(self._cluster.subscribe(ResolveToken(), token="")) as views:
+            return (await anext(views)).index

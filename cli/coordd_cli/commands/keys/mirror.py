@@ -1,0 +1,168 @@
+"""The commands of `coordctl kv` for keys that another datacenter writes."""
+
+import time
+from typing import Annotated
+
+import typer
+
+from coordd.errors import ConflictError
+from coordd.messages.command import Command, Done
+from coordd.messages.mirror import (
+    Aside,
+    AsideKey,
+    Copies,
+    CopyInfo,
+    FollowKeys,
+    ForgetAside,
+    ListAside,
+    ListCopies,
+    PromoteKeys,
+    UnfollowKeys,
+)
+from coordd_cli.call import Call, command
+from coordd_cli.commands.keys.kv import app
+from coordd_cli.documents import text_or_base64
+from coordd_cli.render import shortened
+
+Copied = Annotated[str, typer.Argument(help="The keys that begin with this.")]
+
+
+@app.command("follow")
+@command
+def follow(
+    call: Call,
+    prefix: Copied,
+    source: Annotated[str, typer.Option("--from", metavar="DATACENTER", help="The datacenter that writes them.")],
+    delete_missing: Annotated[
+        bool, typer.Option("--delete-missing", help="Delete keys here that it does not have, however many they are.")
+    ] = False,
+) -> None:
+    """Copy keys from another datacenter, and go on after that has stopped.
+
+    They can be read here, but no longer written. Keys that only this side has are kept aside: `kv
+    aside` shows them.
+    """
+    _done(call, FollowKeys(prefix, source, delete_missing))
+    if not all(one.returns for one in call.link.read(ListCopies(prefix), Copies).copies):
+        call.render.note(
+            f"{source} may not read {prefix} here, so it could not follow after `coordctl kv promote {prefix}`. Let it do so"
+            f" in its policy: `coordctl acl policy list` shows datacenter-…"
+        )
+    call.render.done(f"{prefix} follows {source}: `coordctl kv copies` shows how far", prefix=prefix, source=source)
+
+
+@app.command("promote")
+@command
+def promote(
+    call: Call,
+    prefix: Copied,
+    incomplete: Annotated[
+        bool, typer.Option("--incomplete", help="Also if some keys are missing here, or are old.")
+    ] = False,
+) -> None:
+    """Write the keys of a copy here from now on, after the other datacenter was lost.
+
+    When that one comes back, it follows this one. What it has written and this side has not got is
+    kept aside there.
+    """
+    _done(call, PromoteKeys(prefix, incomplete))
+    call.render.done(f"{prefix} is written here from now on", prefix=prefix)
+
+
+@app.command("unfollow")
+@command
+def unfollow(call: Call, prefix: Copied) -> None:
+    """Forget that keys have to do with another datacenter. They stay, and can be written here."""
+    while not call.link.write(UnfollowKeys(prefix), Done).ok:
+        pass
+    call.render.done(f"{prefix} belongs to this datacenter alone", prefix=prefix)
+
+
+@app.command("copies")
+@command
+def copies(call: Call) -> None:
+    """List the prefixes that are copied from another datacenter, or that one follows after a promotion."""
+    found = call.link.read(ListCopies(), Copies).copies
+    columns = ["prefix", "written in", "state", "behind", "last contact", "aside"]
+    if call.render.json:
+        call.render.rows([_document(one) for one in found], columns)
+    else:
+        call.render.rows([_line(one) for one in found], columns)
+
+
+def _document(one: CopyInfo) -> dict[str, object]:
+    return {
+        "prefix": one.prefix,
+        "datacenter": one.datacenter,
+        "in_charge": one.in_charge,
+        "epoch": one.epoch,
+        "revision": one.position.revision,
+        "whole": one.whole,
+        "stopped": one.stopped,
+        "trouble": one.trouble,
+        "behind_s": _age(one.current_at),
+        "contact_s": _age(one.heard_at),
+        "aside": one.aside,
+    }
+
+
+def _line(one: CopyInfo) -> dict[str, object]:
+    behind = "" if one.in_charge else _shown(one.current_at)
+    written = "here" if one.in_charge else one.datacenter
+    return dict(
+        zip(
+            ("prefix", "written in", "state", "behind", "last contact", "aside"),
+            (one.prefix, written, one.state, behind, _shown(one.heard_at), one.aside),
+            strict=True,
+        )
+    )
+
+
+def _age(at: int) -> float | None:
+    return round(max(0.0, time.time() - at / 1e9), 1) if at else None
+
+
+def _shown(at: int) -> str:
+    age = _age(at)
+    return "never" if age is None else f"{age:.0f} s"
+
+
+@app.command("aside")
+@command
+def aside(
+    call: Call,
+    prefix: Copied,
+    delete: Annotated[bool, typer.Option("--delete", help="Delete them for good.")] = False,
+) -> None:
+    """List what only this datacenter had written, and what the other one's keys have replaced."""
+    if delete:
+        while not call.link.write(ForgetAside(prefix), Done).ok:
+            pass
+        call.render.done(f"{prefix}: nothing is kept aside any more", prefix=prefix)
+        return
+    found = list[AsideKey]()
+    page = call.link.read(ListAside(prefix), Aside)
+    while page.more and page.keys:
+        found += page.keys
+        page = call.link.read(ListAside(prefix, page.keys[-1].key), Aside)
+    found += page.keys
+    rows = [
+        {
+            "key": one.key,
+            **(
+                text_or_base64("value", one.value or b"")
+                if call.render.json
+                else {"value": shortened(one.value or b"")}
+            ),
+            "deleted": one.value is None,
+            "flags": one.flags,
+            "index": one.modify_index,
+        }
+        for one in found
+    ]
+    call.render.rows(rows, ["key", "value", "deleted", "index"])
+
+
+def _done(call: Call, wanted: Command) -> None:
+    if not call.link.write(wanted, Done).ok:
+        raise ConflictError("nothing was changed: try again")

@@ -1,0 +1,110 @@
+"""Write the files of an import, but none over a file that somebody may have changed. Then tell which
+commands to type."""
+
+import os
+import pwd
+import shlex
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from coordd.errors import ConfigError
+from coordd.processes.children import toml_lines
+from coordd.processes.file_access import exists
+from coordd_cli.consul.config_files import Definitions
+from coordd_cli.consul.conversion import Converted
+from coordd_cli.files import write_new
+
+SERVICE_USER = "coordd"
+"""The user of the packaged systemd units."""
+_FOR_ALL, _SECRET = 0o644, 0o600
+
+
+class NewFile(NamedTuple):
+    path: Path
+    content: str
+    mode: int
+
+
+def new_files(folder: Path, converted: Converted, definitions: Iterable[Definitions]) -> list[NewFile]:
+    files = [NewFile(folder / "agent.toml", _toml(converted.agent), _FOR_ALL)]
+    if converted.server is not None:
+        files.append(NewFile(folder / "server.toml", _toml(converted.server), _FOR_ALL))
+    files += [NewFile(folder / name, f"{text}\n" if text else "", _SECRET) for name, text in converted.secrets.items()]
+    names: set[str] = set()
+    for one in definitions:
+        text = one.written(converted.service_token)
+        name = one.file.name if text == one.text else one.file.with_suffix(".json").name
+        while name in names:
+            name = f"{one.file.parent.name}-{name}"
+        names.add(name)
+        # A definition may have a token in it.
+        files.append(NewFile(folder / "services.d" / name, text, _SECRET))
+    return files
+
+
+def _toml(values: Mapping[str, object]) -> str:
+    return "\n".join(
+        ("# Made by `coordctl import consul`. The examples in configs/ have all settings.", *toml_lines(values), "")
+    )
+
+
+def make_folder(path: Path) -> None:
+    """Make a folder, unless it exists. Raises: ConfigError."""
+    try:
+        path.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise ConfigError(f"{path} can't be made: {(error.strerror or str(error)).lower()}") from error
+
+
+def write_file(file: NewFile, *, dry_run: bool = False) -> str:
+    """Write a file, unless it exists. Returns what has become of it, as words. Raises: ConfigError."""
+    try:
+        if exists(file.path):
+            same = file.path.read_text(encoding="utf-8", errors="replace") == file.content
+            return "unchanged" if same else "left alone: it is there already, and differs"
+        if dry_run:
+            return "would be written"
+        write_new(file.path, file.content.encode(), file.mode)
+        give_to_service(file.path)
+    except OSError as error:
+        raise ConfigError(f"{file.path} can't be written: {(error.strerror or str(error)).lower()}") from error
+    return "written"
+
+
+def give_to_service(path: Path) -> None:
+    """Make the user of server and agent the owner of a file, if root has written it."""
+    if os.geteuid() == 0:
+        with suppress(KeyError):  # without that user, server and agent run as somebody else
+            user = pwd.getpwnam(SERVICE_USER)
+            os.chown(path, user.pw_uid, user.pw_gid)
+
+
+class Step(NamedTuple):
+    where: str
+    command: str
+
+
+def next_steps(
+    agent: dict[str, Any], server: dict[str, Any] | None, public_key: str, places: Iterable[Path]
+) -> Iterator[Step]:
+    """Yield the commands, in order. `public_key` is that of this host's server, if it has one."""
+    change = "systemctl disable --now consul && systemctl enable --now coordd-agent"
+    words = ["coordctl", "import", "consul", *map(str, places), "--server"]
+    if server is None:
+        # Without servers, only a dry run gets here.
+        yield Step("here", change if agent.get("servers") else shlex.join([*words, "ADDRESS@PUBLIC KEY"]))
+        return
+    yield Step("here", "systemctl enable --now coordd")
+    if "join" in server:
+        own = {"--raft": server["raft_address"], "--client": server["client_address"], "--public-key": public_key}
+        add = ["coordctl", "operator", "raft", "add-peer", server["name"]]
+        add += [word for pair in own.items() for word in pair]
+        yield Step("on a server of the cluster", shlex.join(add))
+    else:
+        yield Step("here", f"coordctl import consul --from http://{agent['http']['address'] or '127.0.0.1:8500'}")
+    yield Step("here", change)
+    if "join" not in server:
+        reached = f"{server['client_address']}@{public_key}"
+        yield Step("on the other hosts", shlex.join([*words, reached]))

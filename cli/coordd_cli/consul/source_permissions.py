@@ -1,0 +1,98 @@
+"""Find out what the tokens of the old Consul cluster may do. Pure."""
+
+import json
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any, Literal
+
+from coordd.access.authorizer import Authorizer
+from coordd.access.builtin import builtin, identity_rules
+from coordd.access.consul_rules import rules_of
+from coordd.access.rules import parse_rules
+from coordd.errors import InvalidError
+from coordd.messages.acl import Grants, NodeIdentity, ServiceIdentity, TemplatedPolicy
+from coordd_cli.consul.source_state import Document, OldState
+
+
+class OldRights:
+    def __init__(self, state: OldState) -> None:
+        self._state = state
+        self._policies = {one["ID"]: one for one in state.policies}
+        self._roles = {one["ID"]: one for one in state.roles}
+        self._tokens = {one["SecretID"]: one for one in state.tokens}
+
+    def grants(self, owner: Mapping[str, Any]) -> Grants:
+        """Return policies and identities of a token or a role, in the form that they have here."""
+        return Grants(
+            tuple(self._names(owner.get("Policies"))),
+            tuple(
+                ServiceIdentity(one["ServiceName"], tuple(one.get("Datacenters") or ()), self.is_here(one))
+                for one in owner.get("ServiceIdentities") or ()
+            ),
+            tuple(
+                NodeIdentity(one["NodeName"], one["Datacenter"], one["Datacenter"] == self._state.datacenter)
+                for one in owner.get("NodeIdentities") or ()
+            ),
+            tuple(
+                TemplatedPolicy(
+                    one["TemplateName"],
+                    str((one.get("TemplateVariables") or {}).get("Name") or ""),
+                    tuple(one.get("Datacenters") or ()),
+                    self.is_here(one),
+                )
+                for one in owner.get("TemplatedPolicies") or ()
+            ),
+        )
+
+    def is_here(self, one: Mapping[str, Any]) -> bool:
+        """Return whether a policy or an identity is valid in this datacenter."""
+        return not one.get("Datacenters") or self._state.datacenter in one["Datacenters"]
+
+    def _names(self, links: Iterable[Mapping[str, str]] | None) -> Iterator[str]:
+        for link in links or ():
+            if found := builtin(link["ID"]):
+                yield found.name
+            elif link["ID"] in self._policies:
+                yield self._policies[link["ID"]]["Name"]
+
+    def authorizer(self, token: Document) -> Authorizer:
+        owners = [token, *(self._roles[one["ID"]] for one in token.get("Roles") or () if one["ID"] in self._roles)]
+        grants = [self.grants(one) for one in owners]
+        texts = [rules for one in grants for _, rules in identity_rules(one)]
+        known = {one["Name"]: one for one in self._state.policies if self.is_here(one)}
+        for name in {name for one in grants for name in one.policies}:
+            if found := builtin(name):
+                texts.append(found.rules)
+            elif name in known:
+                texts.append(_rules(known[name]))
+        default: Literal["allow", "deny"] = "allow" if self._state.acl_default == "allow" else "deny"
+        return Authorizer([parse_rules(text) for text in texts], default=default)
+
+    def may_write(self, secret: str, resource: Literal["node", "service"], name: str) -> bool | None:
+        """Return whether the token with this secret may write a node or a service, or None if there
+        is no such token."""
+        token = self._tokens.get(secret)
+        return self.authorizer(token).allows(resource, name, "write") if token is not None else None
+
+    def sees_all(self, secret: str) -> bool:
+        """Return whether the token with this secret can read the whole state. Consul shows secrets
+        only to tokens that may write ACLs. The secret of any other token is not known here, so the
+        answer is False."""
+        token = self._tokens.get(secret)
+        if token is None:
+            return False
+        authorizer = self.authorizer(token)
+        return all(authorizer.allows_prefix(one, "", "read") for one in ("key", "node", "service", "query"))
+
+    def manager(self, secret: str = "") -> Document | None:
+        """Return a token that may do everything for ever, preferably this one, or None."""
+        first = [self._tokens[secret]] if secret in self._tokens else []
+        lasting = (one for one in (*first, *self._state.tokens) if not one.get("ExpirationTime"))
+        return next((one for one in lasting if self.authorizer(one).allows("acl", "", "write")), None)
+
+
+def _rules(policy: Document) -> str:
+    """Return the rules of a policy, or "{}" if they can't be read, which the import reports."""
+    try:
+        return rules_of(policy["Rules"])
+    except InvalidError:
+        return json.dumps({})

@@ -1,0 +1,139 @@
+"""Read the state of Consul's servers over HTTP. `snapshot_file.py` reads the same from a file.
+
+Keys become `Key`. Everything else stays a dict with the field names of Consul's API, which its
+snapshots use too.
+"""
+
+import base64
+import http.client
+import json
+from collections.abc import Iterable, Mapping
+from contextlib import closing
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+from urllib.parse import quote, urlsplit
+
+from coordd.client.http_client import Tls
+from coordd.errors import ConfigError, DeniedError, TransportError
+from coordd.services.check_kinds import NODE_CHECK
+
+Document = dict[str, Any]
+"""An object of Consul's API."""
+HIDDEN = "<hidden>"
+_PATIENCE_S = 60
+_FORBIDDEN, _NO_ACL, _NOT_FOUND = 403, 401, 404
+
+
+class Key(NamedTuple):
+    name: str
+    value: bytes
+    flags: int
+
+
+@dataclass
+class OldState:
+    datacenter: str = ""
+    keys: list[Key] = field(default_factory=list)
+    has_acl: bool = False
+    acl_default: str = ""
+    """`allow` or `deny`, or "" if it is not known."""
+    policies: list[Document] = field(default_factory=list)
+    roles: list[Document] = field(default_factory=list)
+    tokens: list[Document] = field(default_factory=list)
+    queries: list[Document] = field(default_factory=list)
+    nodes: list[Document] = field(default_factory=list)
+    """Nodes without an agent, with `Services` and `Checks`. Agents register their own."""
+    registered: dict[str, str] = field(default_factory=dict)
+    """Names of the services at the agent that was asked, by id. A file does not tell them."""
+    left: dict[str, int] = field(default_factory=dict)
+    """How many things of each kind are not taken over."""
+
+
+class _Consul:
+    def __init__(self, address: str, token: str, tls: Tls) -> None:
+        """Prepare a connection for the first request. Raises: ConfigError for a faulty address."""
+        split = urlsplit(address if "://" in address else f"http://{address}")
+        if split.scheme not in ("http", "https") or not split.hostname:
+            raise ConfigError(f"{address!r} is no address of Consul's HTTP API: must be such as http://127.0.0.1:8500")
+        self._address = f"{split.scheme}://{split.netloc}"
+        self._path = split.path.rstrip("/")
+        self._headers = {"X-Consul-Token": token} if token else {}
+        self._connection = (
+            http.client.HTTPSConnection(split.netloc, timeout=_PATIENCE_S, context=tls.context())
+            if split.scheme == "https"
+            else http.client.HTTPConnection(split.netloc, timeout=_PATIENCE_S)
+        )
+
+    def close(self) -> None:
+        self._connection.close()
+
+    def get(self, path: str, absent: Iterable[int] = (_NOT_FOUND,)) -> Any:
+        """Return the JSON at this path, or None for a status in `absent`. Raises: CoorddError."""
+        try:
+            self._connection.request("GET", f"{self._path}/v1/{path}", headers=self._headers)
+            reply = self._connection.getresponse()
+            content = reply.read()
+        except (OSError, http.client.HTTPException) as error:
+            raise TransportError(f"Consul can't be asked at {self._address}: {error}") from error
+        if reply.status in absent:
+            return None
+        text = content[:200].decode(errors="replace").strip()
+        if reply.status == _FORBIDDEN:
+            raise DeniedError(
+                f"Consul at {self._address} refuses /v1/{path}: {text}; a token of management may read all"
+            )
+        try:
+            if reply.status == http.client.OK:
+                return json.loads(content)
+        except ValueError:
+            text = "no JSON"
+        raise TransportError(f"{self._address}/v1/{path} answered {reply.status} {text}: is it Consul?")
+
+
+def from_http(address: str, token: str, tls: Tls) -> OldState:
+    """Read the state from a running Consul. Raises: CoorddError."""
+    with closing(_Consul(address, token, tls)) as consul:
+        return _read(consul)
+
+
+def _read(consul: _Consul) -> OldState:
+    about = consul.get("agent/self")
+    state = OldState(str(about["Config"]["Datacenter"]))
+    state.keys = [
+        Key(one["Key"], base64.b64decode(one["Value"] or ""), one["Flags"]) for one in consul.get("kv/?recurse") or []
+    ]
+    if (policies := consul.get("acl/policies", (_NO_ACL, _NOT_FOUND))) is not None:
+        _read_acl(consul, policies, state)
+        state.acl_default = str(_deep(about, "DebugConfig", "ACLResolverSettings", "ACLDefaultPolicy") or "")
+        state.acl_default = state.acl_default or str(_deep(about, "DebugConfig", "ACLDefaultPolicy") or "")
+    state.queries = consul.get("query") or []
+    services = consul.get("agent/services").items()
+    state.registered = {
+        name: one["Service"] for name, one in services if not one.get("Kind")
+    }  # without proxies of the service mesh
+    with_agent = {one["Node"] for one in consul.get("health/state/any") if one["CheckID"] == NODE_CHECK}
+    for node in consul.get("catalog/nodes"):
+        if node["Node"] not in with_agent:
+            name = quote(node["Node"], safe="")
+            services = list(((consul.get(f"catalog/node/{name}") or {}).get("Services") or {}).values())
+            checks = consul.get(f"health/node/{name}") or []
+            state.nodes.append({**node, "NodeMeta": node.get("Meta"), "Services": services, "Checks": checks})
+    return state
+
+
+def _read_acl(consul: _Consul, policies: Iterable[Mapping[str, Any]], state: OldState) -> None:
+    """Read policies, roles and tokens, one by one: Consul's lists lack rules and secrets."""
+    state.has_acl = True
+    state.policies = [consul.get(f"acl/policy/{one['ID']}") for one in policies]
+    state.roles = consul.get("acl/roles") or []
+    state.tokens = [
+        found for one in consul.get("acl/tokens") if (found := consul.get(f"acl/token/{one['AccessorID']}")) is not None
+    ]
+    state.left["auth methods"] = len(consul.get("acl/auth-methods") or [])
+    state.left["binding rules"] = len(consul.get("acl/binding-rules") or [])
+
+
+def _deep(document: Any, *names: str) -> Any:
+    for name in names:
+        document = document.get(name) if isinstance(document, Mapping) else None
+    return document

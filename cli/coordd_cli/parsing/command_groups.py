@@ -1,0 +1,237 @@
+"""Change how typer and click read a command line, with nouns such as `kv` and their verbs.
+
+- A noun without a verb does what its verb `list` does. If it has none, its help is shown.
+- `help` and `version` may follow any noun. The options that all commands share may follow any word.
+- A long option may begin with one dash, as in Consul's commands: `-recurse`.
+- In `coordctl lock NAME COMMAND …`, all options after COMMAND are those of that program.
+- For an unknown command, the error names the one that is meant, if `suggestions.py` knows it.
+"""
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from difflib import get_close_matches
+from inspect import signature
+
+import click
+import typer
+from typer.core import TyperArgument, TyperGroup
+from typer.models import ArgumentInfo
+
+from coordd_cli.call import SHARED, Call, command
+from coordd_cli.parsing import suggestions
+
+_EVERYWHERE = ("help", "version")
+_LISTING = ("list", "list-peers")
+_BEFORE_SEPARATOR = "coordd.arguments_before_separator"
+
+
+def noun(help: str) -> typer.Typer:
+    made = typer.Typer(cls=Noun, invoke_without_command=True, help=help)
+    made.callback()(without_verb)
+    return made
+
+
+class Noun(TyperGroup):
+    """A command that has commands of its own, such as `kv`."""
+
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        root = ctx.find_root()
+        if cmd_name in _EVERYWHERE and isinstance(root.command, Noun) and root.command is not self:
+            return root.command.get_command(root, cmd_name)
+        return super().get_command(ctx, cmd_name)
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        if not ctx.resilient_parsing and self.get_command(ctx, args[0]) is None:
+            verbs = self.list_commands(ctx)
+            told = suggestions.command_for(_words(ctx), args, verbs)
+            if not told and not get_close_matches(args[0], verbs):  # click names a verb that is spelt alike
+                told = self._as_listing(ctx, args[0])
+            if told:
+                ctx.fail(told)
+        return super().resolve_command(ctx, args)
+
+    def _as_listing(self, ctx: click.Context, name: str) -> str:
+        """Return a suggestion for `coordctl services web`, or "" if there is nothing to list here."""
+        verb = next((each for each in _LISTING if each in self.list_commands(ctx)), None)
+        listing = verb and self.get_command(ctx, verb)
+        if not listing:
+            return ""
+        takes_name = any(isinstance(one, click.Argument) for one in listing.params)
+        line = " ".join(["coordctl", *_words(ctx), verb or "", *([name] if takes_name else [])])
+        return f"There is no command '{name}'. Use: {line}"
+
+    def headings(self, ctx: click.Context) -> Mapping[str, Iterable[str]]:
+        """Return the commands as the help lists them, by their headings."""
+        return {"Commands": self.list_commands(ctx)}
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """List the commands with whole sentences. click would cut them to one line."""
+        found = {name: self.get_command(ctx, name) for name in self.list_commands(ctx)}
+        width = max(map(len, found))
+        for heading, names in self.headings(ctx).items():
+            shown = [(name.ljust(width), _first_sentence(one.help or "")) for name in names if (one := found[name])]
+            with formatter.section(heading):
+                formatter.write_dl(shown)
+
+
+def show_help(context: click.Context, words: Sequence[str]) -> None:
+    for word in words:
+        if not isinstance(context.command, click.Group):
+            break
+        name, found, _ = context.command.resolve_command(context, [word])
+        if found is not None:
+            context = click.Context(found, info_name=name, parent=context)
+    click.echo(context.get_help())
+
+
+@command
+def without_verb(call: Call) -> None:
+    context = click.get_current_context()
+    assert isinstance(context.command, click.Group)
+    listing = next(filter(None, (context.command.get_command(context, name) for name in _LISTING)), None)
+    if listing is None:
+        click.echo(context.get_help())
+        raise typer.Exit(2)
+    with listing.make_context(listing.name, [], parent=context) as inner:
+        listing.invoke(inner)
+
+
+def complete(command: click.Command) -> None:
+    """Apply the rules of this module to a command and all commands below it."""
+    if isinstance(command, TyperGroup):
+        command.suggest_commands = (
+            False  # click suggests a similar command by itself, and typer would say the same once more
+        )
+        for inner in command.commands.values():
+            complete(inner)
+        for parameter in command.params:
+            if isinstance(parameter, click.Option) and parameter.name in SHARED:
+                parameter.hidden = True
+    else:
+        _leave_out_shared(command)
+    _explain_arguments(command)
+    explain_options(command)
+
+
+def _leave_out_shared(command: click.Command) -> None:
+    """Name the options that all commands have in one place, the help of coordctl itself. Other than
+    hidden ones, the shell still completes them."""
+    for parameter in command.params:
+        if isinstance(parameter, click.Option) and parameter.name in SHARED:
+            (declared,) = SHARED[parameter.name].__metadata__
+            if parameter.help == declared.help:  # and not an option of its own with the same name
+                parameter.get_help_record = lambda ctx: None  # type: ignore[method-assign]
+    command.epilog = "Options of all commands, such as --output json: coordctl --help"
+
+
+def _allow_one_dash(option: click.Option) -> None:
+    """Accept `-recurse` for `--recurse`. Help and errors show two dashes."""
+    add = option.add_to_parser
+
+    def add_both(parser: "click.parser._OptionParser", ctx: click.Context) -> None:
+        shown = option.opts
+        option.opts = [*shown, *(name[1:] for name in shown if name.startswith("--"))]
+        try:
+            add(parser, ctx)
+        finally:
+            option.opts = shown
+
+    option.add_to_parser = add_both  # type: ignore[method-assign]
+
+
+def explain_options(command: click.Command) -> None:
+    """Accept long options with one dash, and suggest another one for an unknown option."""
+    for parameter in command.params:
+        if isinstance(parameter, click.Option):
+            _allow_one_dash(parameter)
+    parse = command.parse_args
+    takes_index = any(one.name == "cas" for one in command.params)
+
+    def parse_args(ctx: click.Context, args: list[str]) -> list[str]:
+        args = suggestions.with_index(args) if takes_index else args
+        args = _with_program_apart(command, args)
+        ctx.meta[_BEFORE_SEPARATOR] = len([*_places_of_words(command.params, args)])
+        typed = list(args)
+        if not isinstance(command, click.Group) and (told := suggestions.about_server(typed, _words(ctx))):
+            ctx.fail(told)
+        try:
+            return parse(ctx, args)
+        except click.UsageError as error:
+            if not isinstance(command, click.Group) and (told := suggestions.command_for(_words(ctx), typed, ())):
+                ctx.fail(told)  # words behind a command that has none of its own
+            if not isinstance(error, click.NoSuchOption):
+                raise
+            # For -recurse, click names only -r.
+            name = error.option_name
+            whole = next((word for word in typed if word.startswith(name) or _holds(word, name)), name)
+            shown = whole.partition("=")[0]
+            told = suggestions.option_for(shown, _words(ctx))
+            arguments = [(one.name or "").upper() for one in command.params if isinstance(one, click.Argument)]
+            is_value = not suggestions.is_like_option(whole) or arguments[-1:] == ["VALUE"]
+            if not told and arguments and is_value and not whole.startswith("--"):
+                line = " ".join([ctx.command_path, *arguments[:-1], "--", whole])
+                told = f"A value that begins with - stands behind --, as in: {line}"
+            text = f"No such option: {shown}. {told}".rstrip()
+            raise click.NoSuchOption(shown, text, error.possibilities, ctx) from None
+
+    command.parse_args = parse_args  # type: ignore[method-assign]
+
+
+def arguments_before_separator() -> int:
+    """Return how many positional arguments of the running command precede `--`."""
+    return int(click.get_current_context().meta[_BEFORE_SEPARATOR])
+
+
+def _places_of_words(options: Sequence[click.Parameter], args: Sequence[str]) -> Iterator[int]:
+    """Yield the positions of the words before `--` that are neither options nor values of options."""
+    with_value = {
+        name for one in options if isinstance(one, click.Option) and not (one.is_flag or one.count) for name in one.opts
+    }
+    with_value |= {name[1:] for name in with_value if name.startswith("--")}
+    words = iter(enumerate(args))
+    for place, word in words:
+        if word == "--":
+            return
+        if word in with_value:
+            next(words, None)
+        elif word == "-" or not word.startswith("-"):
+            yield place
+
+
+def _with_program_apart(command: click.Command, args: list[str]) -> list[str]:
+    """Insert `--` before the program that the command is to run, if it is missing."""
+    arguments = [one for one in command.params if isinstance(one, click.Argument)]
+    if not arguments or not (arguments[-1].metavar or "").startswith("-- "):
+        return args
+    program = [*_places_of_words(command.params, args)][len(arguments) - 1 :]
+    return [*args[: program[0]], "--", *args[program[0] :]] if program else args
+
+
+def _holds(word: str, name: str) -> bool:
+    """Return whether click has taken a word such as `-http-addr` for short options."""
+    return word[:1] == "-" != word[1:2] and len(name) == 2 and name[1] in word
+
+
+def _explain_arguments(command: click.Command) -> None:
+    """Leave the list of arguments to typer, whose help click 8.5 would delete."""
+    command.format_arguments = lambda ctx, formatter: None  # type: ignore[method-assign]
+    declared = signature(command.callback).parameters if command.callback is not None else {}
+    for parameter in command.params:
+        if isinstance(parameter, TyperArgument) and parameter.name in declared:
+            infos = getattr(declared[parameter.name].annotation, "__metadata__", ())
+            parameter.help = next((one.help for one in infos if isinstance(one, ArgumentInfo)), None)
+
+
+def _words(context: click.Context | None) -> list[str]:
+    """Return the words after the program's name that lead to this command, such as `["kv", "get"]`."""
+    return [*_words(context.parent), context.info_name or ""] if context is not None and context.parent else []
+
+
+def _first_sentence(help: str) -> str:
+    """Return what a command does, without the example that may stand behind it."""
+    text, example, _ = " ".join(help.split("\n\n")[0].split()).partition(": coordctl ")
+    if example:
+        return f"{text}."
+    end = text.find(". ")
+    return text if end < 0 else text[: end + 1]

@@ -1,0 +1,36 @@
+"""Queries to joined datacenters, for `Latest`."""
+
+from collections.abc import Callable
+from functools import partial
+from typing import NamedTuple, TypeAlias
+
+from coordd.client import AnyClient, request_types
+from coordd.client.long_poll import RepeatedReads
+from coordd.errors import CoorddError
+from coordd.messages.client import ReadResult, View
+from coordd.messages.query import Query
+from coordd.types import Index
+from coordd_cli.watching.topology import TopologyQuery
+
+_WAIT_SECONDS = 50.0
+
+
+class DistantQuery(NamedTuple):
+    datacenter: str
+    query: Query
+
+
+AnyQuery: TypeAlias = Query | DistantQuery | TopologyQuery
+
+
+def subscribe_there(
+    client: AnyClient, asked: DistantQuery, callback: Callable[[View | CoorddError], None]
+) -> RepeatedReads:
+    """Subscribe there. `callback` also gets each NoPathError; the last result still counts."""
+    return RepeatedReads(partial(_read, client, asked), callback, survives_cuts=True)
+
+
+def _read(client: AnyClient, asked: DistantQuery, index: Index) -> ReadResult:
+    wait = _WAIT_SECONDS if index else 0.0
+    read = request_types.read(asked.query, consistency="stale", index=index, wait=wait)
+    return client.ask(request_types.elsewhere(asked.datacenter, read))

@@ -1,0 +1,88 @@
+"""Leader election for applications.
+
+    async with client.election("scheduler", value="host 1") as election:
+        ...    # this process leads, and observers of the election see "host 1"
+
+`elections.py` explains how the leader is stored.
+"""
+
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+
+from coordd.client import elections
+from coordd.client._async.following import results
+from coordd.client._async.lock import PASSING, AsyncLock
+from coordd.client._async.shell import sleep, start, to_its_end
+from coordd.client.locks import PAUSE_SECONDS, Hold
+from coordd.errors import ConflictError, CoorddError, LockLostError
+
+
+class AsyncElection(AsyncLock):
+    """One candidate. Its `with` block begins when it is elected, and it resigns at the end of the
+    block.
+
+    An election is a lock, so everything about the holder of an `AsyncLock` also applies to the
+    leader. `lost` and `on_lost` report the loss before anybody else can lead, and each leader has a
+    higher `token` than the one before.
+    """
+
+    value: bytes | str = ""
+    """What to proclaim after the election, such as the leader's address."""
+
+    async def campaign(self) -> None:
+        """Wait until this candidate is elected. Raises: as `acquire`."""
+        await self.acquire()
+
+    async def acquire(self) -> None:
+        await super().acquire()
+        if self.value:
+            try:
+                await self.proclaim(self.value)
+            except BaseException:
+                await to_its_end(self._resign_quietly)
+                raise
+        self._watcher = start(partial(self._stay_known, self._held()), "coordd-election")
+
+    async def _stay_known(self, hold: Hold) -> None:
+        """Proclaim the value again whenever somebody deletes the key by which observers find this
+        leader. The lock itself stays held then."""
+        while hold.tokens and not hold.guard.lost:
+            try:
+                async for found in results(self._client.ask, elections.place(self.name)):
+                    if not hold.tokens or found.filtered:
+                        return
+                    if elections.leader_in(found) is None:
+                        again = elections.proclaim(hold.fences[0], hold.session, self.value)
+                        await self._client.ask(replace(again, fence=None))  # if it is refused, the lock is still held
+            except PASSING:
+                await sleep(PAUSE_SECONDS)
+            except CoorddError:
+                return  # it leads no more, or another datacenter writes the key
+
+    async def proclaim(self, value: bytes | str) -> None:
+        """Replace the value that observers see. Raises: LockLostError if this candidate does not
+        lead any more."""
+        self.check()
+        (fence,) = self._held().fences
+        try:
+            done = await self._client.ask(elections.proclaim(fence, self.session, value))
+        except ConflictError as error:
+            raise LockLostError(f"election {self.name!r}: another leads") from error
+        if not done.ok:
+            raise LockLostError(f"election {self.name!r}: another leads")
+        self.value = value
+
+    async def resign(self) -> None:
+        """Let the next candidate lead. Raises: as `release`."""
+        await self.release()
+
+    async def release(self) -> None:
+        if self.value and self.token:
+            with suppress(CoorddError):  # clear the value, which would otherwise stay in the key
+                await self.proclaim("")
+        await super().release()
+
+    async def _resign_quietly(self) -> None:
+        with suppress(CoorddError):
+            await self.release()

@@ -1,0 +1,36 @@
+"""Repeating a read over elections and lost connections."""
+
+from collections.abc import AsyncGenerator, Awaitable, Callable
+
+from coordd.client import request_types
+from coordd.client._async.shell import sleep
+from coordd.client.request_types import Ask
+from coordd.errors import BusyError, NoLeaderError, NotLeaderError, TimedOutError
+from coordd.messages.client import ReadResult
+from coordd.messages.query import Query
+
+_LONGEST_READ_SECONDS = 30.0
+_PAUSE_SECONDS = 0.5
+_PASSING = (BusyError, NoLeaderError, NotLeaderError, TimedOutError)
+
+
+async def patiently(ask: Callable[[Ask[ReadResult]], Awaitable[ReadResult]], wanted: Ask[ReadResult]) -> ReadResult:
+    """Ask until there is an answer, or an error that another attempt would not change."""
+    while True:
+        try:
+            return await ask(wanted)
+        except _PASSING:
+            await sleep(_PAUSE_SECONDS)
+
+
+async def results(ask: Callable[[Ask[ReadResult]], Awaitable[ReadResult]], query: Query) -> AsyncGenerator[ReadResult]:
+    """Yield a query's result, and again whenever it may have changed. The same result may come
+    twice. Raises: errors that another attempt would not change, such as DeniedError, or
+    TransportError after `close`."""
+    index = 0
+    while True:
+        wait = _LONGEST_READ_SECONDS if index else 0.0
+        found = await patiently(ask, request_types.read(query, index=index, wait=wait))
+        if found.index != index:
+            yield found
+        index = found.index

@@ -1,0 +1,204 @@
+"""Locks for applications.
+
+    async with client.lock("nightly", ttl=15) as lock:
+        for part in work:
+            lock.check()  # raises LockLostError if the lock is lost
+            await client.kv_put("report", part, fence=lock.fence)  # refused if the lock is lost
+
+`locks.py` explains how the holder knows that the lock is lost before others can take it.
+"""
+
+import os
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from functools import partial
+from typing import Any, Protocol, Self, TypeVar
+
+from coordd.client import forks, lock_steps, locks, request_types, semaphores
+from coordd.client._async.following import results
+from coordd.client._async.renewer import AsyncRenewer
+from coordd.client._async.shell import Event, Worker, notify, shielded, sleep, start, to_its_end
+from coordd.client.locks import Hold, LockSettings, LockState
+from coordd.client.request_types import Ask
+from coordd.client.settings import clock
+from coordd.client.steps import Steps
+from coordd.errors import (
+    ConflictError,
+    CoorddError,
+    InvalidError,
+    LockLostError,
+    NoPathError,
+    OutcomeUnknownError,
+    TransportError,
+)
+from coordd.messages.query import KvList, KvPairs
+
+T = TypeVar("T")
+
+PASSING = (TransportError, NoPathError, OutcomeUnknownError)
+"""An agent that is asked over HTTP restarts, or the way to another datacenter is cut. The session
+may live on."""
+
+
+class _Asker(Protocol):
+    agent_is_current: bool
+
+    @property
+    def renewer(self) -> AsyncRenewer: ...
+
+    def agent_obstacle(self) -> Coroutine[Any, Any, ConflictError | None]: ...
+
+    def ask(self, ask: Ask[T]) -> Coroutine[Any, Any, T]: ...
+
+    def follow(self, steps: Steps[T]) -> Coroutine[Any, Any, T]: ...
+
+
+class AsyncLock(LockState):
+    """A lock, taken at the beginning of a `with` block and released at its end.
+
+    If the lock is lost, `lost` is set and `on_lost` is called before anybody else can take it.
+    asyncio calls `on_lost` from the event loop, threads call it on a thread of its own. Long work
+    should call `check` between its steps, and pass `token` as a fence to whatever it writes to.
+
+    The block ends with LockLostError if the lock was lost in it. It ends without an error if
+    releasing the lock fails, because the lock is then released when its session expires.
+    """
+
+    def __init__(self, client: _Asker, settings: LockSettings, on_lost: Callable[[], None] | None = None) -> None:
+        super().__init__(settings)
+        self.lost = Event()
+        self._client = client
+        self._on_lost = on_lost
+        self._watcher: Worker | None = None
+
+    async def acquire(self) -> None:
+        """Take the lock. Each instance can be taken once. Raises: ConflictError if the lock is not
+        free and `wait` is 0, LockTakenError if it was not granted in time, or another
+        RequestError."""
+        if self._hold is not None:
+            raise InvalidError(f"lock {self.name!r}: one AsyncLock is taken once; make another")
+        attempts = locks.Attempts(self._settings, clock)
+        while True:
+            try:
+                await self._attempt(attempts)
+                return
+            except CoorddError as error:
+                pause = attempts.pause_after(error)
+            self._client.agent_is_current = False  # the agent may have been replaced by another version
+            await sleep(pause)
+
+    async def _attempt(self, attempts: locks.Attempts) -> None:
+        hold = self._hold = attempts.begin()
+        try:
+            await self._client.follow(lock_steps.create(hold, clock))
+        except CoorddError:
+            raise
+        except BaseException:
+            # Cancelled. The session may exist, perhaps with a long TTL.
+            await to_its_end(self._quietly, lock_steps.end_session(hold))
+            raise
+        self._client.renewer.add(hold, lambda: None)  # a waiter has no lock to lose
+        try:
+            while not await self._is_granted(hold, attempts):
+                self._client.agent_is_current = False
+                await sleep(locks.PAUSE_SECONDS)
+        except BaseException:
+            self._client.renewer.remove(hold)
+            await to_its_end(self._quietly, lock_steps.give_up(hold))
+            raise
+        self._client.renewer.add(hold, self._tell_lost)
+        if hold.settings.as_consul:
+            self._watcher = start(partial(self._watch_place, hold), "coordd-place")
+
+    async def _is_granted(self, hold: Hold, attempts: locks.Attempts) -> bool:
+        """Wait in the queue. Returns False if no server answers, and the place there may be kept."""
+        try:
+            if not hold.settings.as_consul:  # taking places only needs keys, which every agent supports
+                hold.obstacle = await self._client.agent_obstacle()
+            await self._client.follow(lock_steps.acquire(hold, clock))
+        except CoorddError as error:
+            if not attempts.keeps_place(error):
+                raise
+            return False
+        return True
+
+    async def _watch_place(self, hold: Hold) -> None:
+        """Give the lock up if its place is taken away or can't be read, until it is released or
+        lost. The place is a key, which somebody may delete or restore. The session does not end
+        then."""
+        of, lose = hold.settings, self._client.renewer.lose
+        while hold.tokens and not hold.guard.lost:
+            try:
+                async for found in results(self._client.ask, KvList(f"{of.name}/")):
+                    pairs = request_types.expect(found.value, KvPairs).pairs
+                    if not semaphores.has_place(of.name, hold.session, of.places, pairs):
+                        why = (
+                            "the token may no longer read its place"
+                            if found.filtered
+                            else "its place was deleted or replaced"
+                        )
+                        return lose(hold, why)
+            except PASSING:
+                await sleep(locks.PAUSE_SECONDS)
+            except CoorddError as error:
+                return lose(hold, f"its place can't be watched: {error}")
+
+    async def _quietly(self, steps: Steps[None]) -> None:
+        with suppress(CoorddError):
+            await self._client.follow(steps)
+
+    def session_for(self, client: _Asker) -> str:
+        """Return the session, for another lock that is taken beside this one. It must be of the
+        same client, which ends the session with the last lock in it. Raises: LockLostError if this
+        lock is not held, InvalidError for another client."""
+        self.check()
+        if client is not self._client:
+            raise InvalidError(
+                f"lock {self.name!r} is held by another client, which would end the session without asking"
+            )
+        return self.session
+
+    async def upgrade(self, wait: float | None = None) -> None:
+        """Hold a shared lock alone, once the others who share it have released it. The lock then
+        has a new token.
+
+        Raises: ConflictError if another session waits for the same, or if `wait` is 0 and others
+        share the lock; LockTakenError if they did not release it in time. After both errors the
+        lock is shared as before. LockLostError if the lock is lost.
+        """
+        hold = self._changeable()
+        try:
+            await self._client.follow(lock_steps.upgrade(hold, wait, clock))
+        except BaseException:
+            await to_its_end(self._quietly, lock_steps.stay_shared(hold))
+            raise
+
+    async def downgrade(self) -> None:
+        """Share a lock that is held alone. The token stays the same. Raises: LockLostError."""
+        await self._client.follow(lock_steps.downgrade(self._changeable()))
+
+    async def release(self) -> None:
+        """Release the lock. Raises: a RequestError. The lock is then released when its session
+        expires. In a forked child it raises TransportError, and the parent keeps the lock."""
+        if self._hold is not None:
+            if self._hold.process != os.getpid():
+                raise forks.inherited_error()
+            self._client.renewer.remove(self._hold)
+            await shielded(self._client.follow, lock_steps.release(self._hold))
+
+    async def __aenter__(self) -> Self:
+        await self.acquire()
+        return self
+
+    async def __aexit__(self, kind: object, error: object, trace: object) -> None:
+        guard = self._held().guard
+        lost = guard.lost
+        with suppress(CoorddError):
+            await self.release()
+        if lost and kind is None:
+            raise LockLostError(f"lock {self.name!r} was lost before the work was done: {guard.why}")
+
+    def _tell_lost(self) -> None:
+        self.lost.set()
+        if self._on_lost is not None:
+            notify(self._on_lost, f"lost-{self.name}")

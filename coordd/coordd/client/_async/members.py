@@ -1,0 +1,70 @@
+"""Groups: processes that take part in the same thing, such as `AsyncShards` or `AsyncRateLimit`.
+
+All members share one lock. The list of its holders is the list of members. A member that dies
+leaves the list when its session expires.
+"""
+
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+
+from coordd.client import request_types
+from coordd.client._async.lock import AsyncLock
+from coordd.client._async.requests import AsyncRequests
+from coordd.client._async.shell import to_its_end
+from coordd.errors import ConflictError, CoorddError
+from coordd.messages.lock import LockHolder
+from coordd.messages.query import ListLocks, Locks
+from coordd.types import Index
+
+_OF_BEFORE = "member"
+"""The purpose that members of earlier versions state, whatever they take part in."""
+
+
+class AsyncMembers:
+    """One member of a group, between `join` and `leave`. `number` and `unit` say what the group is
+    for, such as 12 "shards". All members must give the same number."""
+
+    def __init__(self, client: AsyncRequests, name: str, ttl: float, number: float, unit: str) -> None:
+        self.lock: AsyncLock = client.lock(name, ttl=ttl, shared=True, purpose=f"{number:.12g} {unit}")
+        self._client = client
+        self._purpose = f"{number:.12g} {unit}"
+        self._unit = unit
+        self._index: Index = 0
+
+    @property
+    def me(self) -> str:
+        return self.lock.session
+
+    async def join(self) -> tuple[str, ...]:
+        """Become a member, and return all members. Raises: as `AsyncLock.acquire`; ConflictError if
+        earlier members have given another number."""
+        await self.lock.acquire()
+        try:
+            holders = [*await self._holders(0.0)]
+            self._demand_agreement(holders)
+        except BaseException:  # otherwise the others would leave a part to this process
+            await to_its_end(self.leave)
+            raise
+        return self._members(holders)
+
+    async def leave(self) -> None:
+        with suppress(CoorddError):
+            await self.lock.release()
+
+    async def look(self, wait: float) -> tuple[str, ...]:
+        """Return all members after a change or `wait` seconds, in the same order for everyone."""
+        return self._members(await self._holders(wait))
+
+    def _demand_agreement(self, holders: Iterable[LockHolder]) -> None:
+        for one in holders:
+            purpose = one.user.purpose
+            if purpose.endswith(f" {self._unit}") and purpose != self._purpose and one.token < self.lock.token:
+                raise ConflictError(f"{self.lock.name!r} is used for {purpose} by others, not for {self._purpose}")
+
+    async def _holders(self, wait: float) -> Iterator[LockHolder]:
+        found = await self._client.read(ListLocks(self.lock.name), index=self._index, wait=wait if self._index else 0.0)
+        self._index = found.index
+        return (holder for lock in request_types.expect(found.value, Locks).locks for holder in lock.holders)
+
+    def _members(self, holders: Iterable[LockHolder]) -> tuple[str, ...]:
+        return tuple(sorted(one.session for one in holders if one.user.purpose in (self._purpose, _OF_BEFORE)))

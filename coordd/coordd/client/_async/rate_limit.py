@@ -1,0 +1,71 @@
+"""A rate limit for a whole group of processes. Each process may use an equal part of it.
+
+    async with AsyncRateLimit(client, "mails", 100) as limit:    # 100 per second, on all hosts together
+        await limit.wait()
+        send(mail)
+
+With 4 processes, each may send 25 mails per second. Only the number of processes is shared through
+the cluster, so `wait` needs no request.
+"""
+
+import threading
+from typing import Self
+
+from coordd.client._async.members import AsyncMembers
+from coordd.client._async.requests import AsyncRequests
+from coordd.client._async.shell import Worker, sleep, start
+from coordd.client.settings import clock
+from coordd.errors import CoorddError, InvalidError, TimedOutError
+
+_LOOK_SECONDS = 10.0
+_PAUSE_SECONDS = 0.5
+
+
+class AsyncRateLimit:
+    """A limit of `per_second` for all processes that are in a `with` block of this name. All must
+    give the same rate.
+
+    The limit may be exceeded for a moment when a process joins. A process that can't reach the
+    cluster for longer than `ttl` must stop, because the others use its part.
+    """
+
+    def __init__(self, client: AsyncRequests, name: str, per_second: float, *, ttl: float = 15.0) -> None:
+        if not per_second > 0:
+            raise InvalidError(f"rate {name!r}: {per_second} per second would allow nothing")
+        self.per_second = per_second
+        self.members = 1
+        self._group = AsyncMembers(client, name, ttl, per_second, "per second")
+        self._mutex = threading.Lock()
+        self._next_at = 0.0
+        self._worker: Worker | None = None
+
+    async def __aenter__(self) -> Self:
+        """Join the group. Raises: as `AsyncLock.acquire`; ConflictError if others have given
+        another rate."""
+        self.members = len(await self._group.join())
+        self._worker = start(self._follow, "coordd-rate")
+        return self
+
+    async def __aexit__(self, *exception: object) -> None:
+        await self._group.leave()
+
+    async def wait(self, timeout: float | None = None) -> None:  # noqa: ASYNC109
+        """Wait until one more operation is allowed. Raises: TimedOutError if that takes longer than
+        `timeout` seconds. It is raised at once, and uses nothing up. LockLostError if this process
+        is no longer a member."""
+        with self._mutex:
+            self._group.lock.check()
+            now = clock()
+            at = max(now, self._next_at)
+            if timeout is not None and at - now > timeout:
+                raise TimedOutError(f"rate {self._group.lock.name!r} allows the next one in {at - now:.3g} s only")
+            self._next_at = at + self.members / self.per_second
+        if at > now:
+            await sleep(at - now)
+
+    async def _follow(self) -> None:
+        while self._group.lock.left:
+            try:
+                self.members = max(1, len(await self._group.look(_LOOK_SECONDS)))
+            except CoorddError:
+                await sleep(_PAUSE_SECONDS)

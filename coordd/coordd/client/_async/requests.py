@@ -1,0 +1,332 @@
+"""The methods that every client has. `request_types` builds the requests and reads the replies."""
+
+from abc import ABC, abstractmethod
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from typing import TypeVar
+
+from coordd.client import elections, request_types
+from coordd.client._async.election import AsyncElection
+from coordd.client._async.following import patiently, results
+from coordd.client._async.lock import AsyncLock
+from coordd.client._async.renewer import AsyncRenewer
+from coordd.client._async.run import follow_async
+from coordd.client.changes import Changes, Following, begin
+from coordd.client.elections import Leader
+from coordd.client.locks import LockSettings
+from coordd.client.pages import Pages
+from coordd.client.request_types import Ask
+from coordd.client.steps import Steps
+from coordd.errors import ConflictError, InvalidError
+from coordd.messages.client import Body, Consistency, Info, ReadResult, ReplyBody, Servers
+from coordd.messages.command import (
+    Command,
+    DestroySession,
+    Done,
+    Fence,
+    KvDeleteTree,
+    LockGrant,
+    SessionBehavior,
+    Step,
+)
+from coordd.messages.lock import WantedLock
+from coordd.messages.query import Health, HealthEntry, Keys, KvList, KvPair, KvPairs, Query, ServiceHealth, Transacted
+from coordd.types import Index
+
+T = TypeVar("T")
+
+
+class AsyncRequests(ABC):
+    """The base class of the clients, with a method for each request.
+
+    Each method raises a RequestError, whose type says whether the request may have taken effect. A
+    `timeout` is also sent to the server, which gives up after it.
+
+    `consistency`: with `stale`, any server may answer, also from an older state. With `default` an
+    answer is never old as long as the servers' clocks run at about the right speed, and with
+    `consistent` not even otherwise.
+    """
+
+    renewer: AsyncRenewer
+    agent = ""
+    """Address of the agent that forwards the requests, or "" if the client asks the servers itself."""
+    agent_is_current = False
+    """Whether the agent is known to support feature level 5."""
+
+    @abstractmethod
+    async def ask(self, ask: Ask[T]) -> T: ...
+
+    async def agent_obstacle(self) -> ConflictError | None:
+        """Return why the agent can't forward requests of feature level 5, or None if it can. An
+        older agent forwards the commands for locks, but can't read the replies. The lock would be
+        taken without the caller knowing."""
+        if not self.agent or self.agent_is_current:
+            return None
+        self.agent_is_current = await self._find_agent_current()
+        return None if self.agent_is_current else request_types.outdated(self.agent)
+
+    async def _find_agent_current(self) -> bool:
+        """Return whether the agent supports feature level 5. Older agents don't tell their version."""
+        return "version" in (await self.info()).figures
+
+    async def follow(self, steps: Steps[T]) -> T:
+        """Run a procedure of several requests, such as those in `archives`, and return its result."""
+        return await follow_async(steps, self.ask)
+
+    async def kv_get(self, key: str, *, consistency: Consistency = "default") -> KvPair | None:
+        return await self.ask(request_types.kv_get(key, consistency))
+
+    async def kv_list(self, prefix: str = "", *, consistency: Consistency = "default") -> tuple[KvPair, ...]:
+        return request_types.expect((await self.read(KvList(prefix), consistency=consistency)).value, KvPairs).pairs
+
+    async def kv_keys(
+        self, prefix: str = "", separator: str = "", *, consistency: Consistency = "default"
+    ) -> tuple[str, ...]:
+        """Return the names of all keys with this prefix. `separator` cuts them behind the first
+        separator after the prefix: with "/", `app/a/x` and `app/a/y` under `app/` become `app/a/`."""
+        found = await self.read(KvList(prefix, keys_only=True, separator=separator), consistency=consistency)
+        return request_types.expect(found.value, Keys).keys
+
+    async def kv_put(
+        self,
+        key: str,
+        value: bytes | str,
+        *,
+        flags: int = 0,
+        cas: Index | None = None,
+        acquire: str | None = None,
+        release: str | None = None,
+        fence: Fence | None = None,
+    ) -> Done:
+        """Set a key. Text is stored as UTF-8. At most one of these conditions may be given. If it
+        does not hold, nothing changes, and `Done.ok` is False.
+
+        - `cas`: set the key only if this is its modify index. 0: only if there is no such key.
+        - `acquire`: also lock the key for the session with this id, unless another one holds it.
+        - `release`: also unlock the key, which the session with this id must hold.
+
+        Raises: ConflictError if the lock of `fence` is not held.
+        """
+        return await self.ask(
+            request_types.kv_put(key, value, flags=flags, cas=cas, acquire=acquire, release=release, fence=fence)
+        )
+
+    async def kv_delete(self, key: str, *, cas: Index | None = None, fence: Fence | None = None) -> Done:
+        """Delete a key, if there is one. `Done.ok` is False if its modify index is not `cas`.
+        Raises: ConflictError if the lock of `fence` is not held."""
+        return await self.ask(request_types.kv_delete(key, cas=cas, fence=fence))
+
+    async def kv_delete_prefix(self, prefix: str) -> None:
+        """Delete all keys with this prefix. "" deletes every key. A very large number of keys is
+        deleted in several steps, which other clients can observe."""
+        while not request_types.expect(await self.write(KvDeleteTree(prefix, in_parts=True)), Done).ok:
+            pass
+
+    async def changes(
+        self, prefix: str = "", *, since: Index | Changes | None = None, previous: bool = False
+    ) -> AsyncIterator[Changes]:
+        """Yield the changes of the keys with this prefix, each once and in order. They begin after
+        the index `since`, or now if that is None. With `previous`, each event also has the key as
+        it was before.
+
+        The iteration goes on until the caller ends it, even while there is no leader. To continue
+        it later, pass the last changes that were processed as `since`, or their `index`. The index
+        alone does not tell whether the cluster was founded anew meanwhile.
+
+        Raises: CompactedError if the changes since then are no longer stored. Read the keys again,
+        and continue from the index in the error's `hint`. That is so, too, when the keys have moved
+        to a cluster of their own, or the cluster was founded anew. HistoryOffError if an operator
+        has switched the history off.
+        """
+        if obstacle := await self.agent_obstacle():
+            raise obstacle
+        following = Following(prefix, await self.follow(begin(prefix, since)), previous=previous)
+        while True:
+            for one in following.take(await patiently(self.ask, following.next())):
+                yield one
+
+    async def write(
+        self,
+        command: Command,
+        *,
+        numbered: bool = True,
+        timeout: float | None = None,  # noqa: ASYNC109
+    ) -> Done | LockGrant:
+        """Run any command. `numbered` is explained at `request_types.write`."""
+        return await self.ask(request_types.write(command, numbered=numbered, timeout=timeout))
+
+    async def transact(
+        self,
+        steps: tuple[Step, ...],
+        *,
+        timeout: float | None = None,  # noqa: ASYNC109
+    ) -> Transacted | Done:
+        """Run a transaction. `request_types.transact` explains the result."""
+        return await self.ask(request_types.transact(steps, timeout=timeout))
+
+    async def read(
+        self,
+        query: Query,
+        *,
+        consistency: Consistency = "default",
+        max_stale: float = 0.0,
+        index: Index = 0,
+        wait: float = 0.0,
+        timeout: float | None = None,  # noqa: ASYNC109
+    ) -> ReadResult:
+        """Run any query. With `index`, wait until the result has changed after that index, for up
+        to `wait` seconds. A long list is read in several requests, and `timeout` applies to each of
+        them."""
+        pages = Pages(query)
+        while not pages.complete:
+            page = request_types.read(
+                pages.query, consistency=consistency, max_stale=max_stale, index=index, wait=wait, timeout=timeout
+            )
+            try:
+                pages.add(await self.ask(page))
+            except (ConflictError, InvalidError) as error:
+                pages.refused(error)
+            index = 0
+        return pages.result
+
+    async def create_session(
+        self,
+        node: str = "",
+        *,
+        ttl: float = 0.0,
+        lock_delay: float = 15.0,
+        behavior: SessionBehavior = "release",
+        name: str = "",
+        checks: tuple[str, ...] = (),
+    ) -> str:
+        """Create a session and return its id. A session without a node needs a TTL in seconds, and
+        must be renewed. One on a node also ends when one of these `checks` is critical. The keys of
+        an ended session are unlocked, or deleted with the behavior `delete`, and nobody can lock
+        them for `lock_delay` seconds."""
+        return await self.ask(
+            request_types.create_session(
+                node, ttl=ttl, lock_delay=lock_delay, behavior=behavior, name=name, checks=checks
+            )
+        )
+
+    async def renew_session(self, session: str) -> float:
+        """Renew a session and return its TTL in seconds. Raises: NotFoundError if the session has
+        ended or is about to end."""
+        return await self.ask(request_types.renew_session(session))
+
+    async def destroy_session(self, session: str) -> None:
+        await self.ask(request_types.write(DestroySession(session)))
+
+    async def instances(self, service: str, *, consistency: Consistency = "default") -> tuple[HealthEntry, ...]:
+        """Return the instances of a service without a critical check, as DNS does."""
+        found = await self.read(ServiceHealth(service), consistency=consistency)
+        entries = request_types.expect(found.value, Health).entries
+        return tuple(one for one in entries if one.status != "critical")
+
+    async def servers(self) -> Servers:
+        return await self.ask(request_types.servers())
+
+    async def info(self, server: str = "") -> Info:
+        """Return the state of the server with this client address, or of any server."""
+        return await self.ask(request_types.info(server))
+
+    async def request(
+        self,
+        body: Body,
+        *,
+        timeout: float | None = None,  # noqa: ASYNC109
+        server: str = "",
+    ) -> ReplyBody:
+        """Send any message and return the reply as it is, for example for an operator's requests.
+        With `server`, ask only the server with this client address."""
+        return await self.ask(request_types.request(body, timeout, server))
+
+    def lock(
+        self,
+        name: str,
+        *,
+        ttl: float = 15.0,
+        wait: float | None = None,
+        lock_delay: float = 0.0,
+        node: str = "",
+        on_lost: Callable[[], None] | None = None,
+        places: int = 1,
+        shared: bool = False,
+        purpose: str = "",
+        fenced: bool = False,
+        refuse_circle: bool = False,
+        beside: AsyncLock | None = None,
+    ) -> AsyncLock:
+        """Return a lock, to be held in a `with` block. `AsyncLock` explains what a holder must do.
+
+        - `wait`: how many seconds to wait for the lock. None: as long as it takes.
+        - `lock_delay`: for how many seconds nobody gets the lock after it was lost.
+        - `node`: the lock is also lost when this node is deregistered.
+        - `shared`: hold the lock together with others who share it.
+        - `places`: how many may hold the lock at the same time. All must give the same number.
+          `consul lock -n` can take some of the places.
+        - `fenced`: for a lock with `places`, use a queue and fencing tokens. `consul lock -n` can't
+          take part then.
+        - `purpose`: a text that `coordctl lock list` shows.
+        - `beside`: another lock that is already held. The new one uses its session, so that the
+          cluster knows that one process has both.
+        - `refuse_circle`: raise ConflictError instead of waiting for a session that itself waits
+          for a lock of this one.
+
+        Raises: LockLostError if `beside` is not held, InvalidError if another client holds it.
+        """
+        session = beside.session_for(self) if beside is not None else ""
+        settings = LockSettings(
+            name, ttl, wait, lock_delay, node, places, shared, purpose, fenced, refuse_circle, session=session
+        )
+        return AsyncLock(self, settings, on_lost)
+
+    def locks(
+        self,
+        wanted: Sequence[str | WantedLock],
+        *,
+        ttl: float = 15.0,
+        wait: float | None = None,
+        lock_delay: float = 0.0,
+        node: str = "",
+        on_lost: Callable[[], None] | None = None,
+        purpose: str = "",
+    ) -> AsyncLock:
+        """Return several locks, to be held in one `with` block. They are granted together: while
+        some are taken by others, this client holds none of them. `AsyncLock.tokens` has the fencing
+        token of each."""
+        several = tuple(WantedLock(one) if isinstance(one, str) else one for one in wanted)
+        name = ", ".join(one.name for one in several)
+        settings = LockSettings(name, ttl, wait, lock_delay, node, purpose=purpose, several=several)
+        return AsyncLock(self, settings, on_lost)
+
+    def election(
+        self,
+        name: str,
+        value: bytes | str = "",
+        *,
+        ttl: float = 15.0,
+        wait: float | None = None,
+        on_lost: Callable[[], None] | None = None,
+        purpose: str = "",
+    ) -> AsyncElection:
+        """Return a candidate. Its `with` block begins when it is elected, and then it proclaims
+        `value`. `wait` is in seconds. None: as long as it takes."""
+        election = AsyncElection(self, LockSettings(name, ttl, wait, purpose=purpose), on_lost)
+        election.value = value
+        return election
+
+    async def leader(self, election: str) -> Leader | None:
+        """Return the leader of an election, or None. This needs the permission to read the key
+        NAME/.lock, but none to become a candidate."""
+        place = elections.place(election)
+        return elections.leader_in(await self.ask(request_types.read(place)))
+
+    async def observe(self, election: str) -> AsyncGenerator[Leader | None]:
+        """Yield the leader of an election, and again after each change of the leader or of what it
+        proclaims. None: nobody leads."""
+        last: tuple[Leader | None, ...] = ()
+        async for found in results(self.ask, elections.place(election)):
+            leader = elections.leader_in(found)
+            if last != (leader,):
+                last = (leader,)
+                yield leader

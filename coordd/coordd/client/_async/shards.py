@@ -1,0 +1,130 @@
+"""Shards for a group of processes, each with one owner at a time.
+
+    async with AsyncShards(client, "index", 12) as shards:
+        async for change in shards.changes():
+            stop(change.leaving)  # released when the loop continues
+            start(change.gained)
+
+Every member computes the owner of each shard from the list of members (`owners`), so no leader is
+needed. When processes come and go, some shards change their owner. Members may see different lists
+for a moment. Therefore an owner also holds a lock for each of its shards, NAME/SHARD.
+"""
+
+import hashlib
+from collections.abc import AsyncGenerator
+from contextlib import suppress
+from typing import NamedTuple, Self
+
+from coordd.client._async.lock import AsyncLock
+from coordd.client._async.members import AsyncMembers
+from coordd.client._async.requests import AsyncRequests
+from coordd.errors import (
+    BusyError,
+    ConflictError,
+    CoorddError,
+    NoLeaderError,
+    NotLeaderError,
+    OutcomeUnknownError,
+    TimedOutError,
+)
+from coordd.types import Index
+
+_LOOK_SECONDS = 5.0
+_HAND_OVER_SECONDS = 0.5
+"""Pause between attempts to take a shard that its old owner has not released yet."""
+_PASSING = (BusyError, NoLeaderError, NotLeaderError, OutcomeUnknownError, TimedOutError)
+
+
+class ShardChange(NamedTuple):
+    """A change of the shards that this process owns.
+
+    Start working on the `gained` shards, and stop all work on the `leaving` ones before asking for
+    the next change. They are released at that moment.
+    """
+
+    gained: dict[int, Index]
+    """The new shards, each with its generation: a number that is higher for each new owner."""
+    leaving: tuple[int, ...]
+    """Shards that go to another owner, or that were lost."""
+
+
+class AsyncShards:
+    """The shards 0 to `count` - 1, for all processes that are in a `with` block of this name. If a
+    process dies, others get its shards after `ttl` seconds."""
+
+    def __init__(self, client: AsyncRequests, name: str, count: int, *, ttl: float = 15.0) -> None:
+        self.name = name
+        self.count = count
+        self._client = client
+        self._ttl = ttl
+        self._group = AsyncMembers(client, name, ttl, count, "shards")
+        self._held: dict[int, AsyncLock] = {}
+
+    async def __aenter__(self) -> Self:
+        """Join the group. Raises: as `AsyncLock.acquire`; ConflictError if others have given
+        another `count`."""
+        await self._group.join()
+        return self
+
+    async def __aexit__(self, *exception: object) -> None:
+        """Release all shards. The work on them must have ended."""
+        await self._group.leave()
+        for lock in self._held.values():
+            with suppress(CoorddError):
+                await lock.release()
+        self._held.clear()
+
+    def lock(self, shard: int) -> AsyncLock:
+        """Return the lock of a shard that this process owns. Call its `check` before each step of
+        work, and use its `fence` for writes."""
+        return self._held[shard]
+
+    async def changes(self) -> AsyncGenerator[ShardChange]:
+        """Yield the shards to start with, and then each change. Raises: LockLostError if this
+        process is no longer a member."""
+        wait = 0.0
+        taken = dict[int, Index]()  # not reported yet, since an error may interrupt the loop that takes them
+        while True:
+            try:
+                members = await self._group.look(wait)
+                self._group.lock.check()
+                wanted = {shard for shard, owner in enumerate(owners(members, self.count)) if owner == self._group.me}
+                for shard in wanted - self._held.keys():
+                    if token := await self._take(shard):
+                        taken[shard] = token
+            except _PASSING:
+                wait = _HAND_OVER_SECONDS
+                continue
+            over = [shard for shard, lock in self._held.items() if shard not in wanted or lock.lost.is_set()]
+            gained = {shard: token for shard, token in taken.items() if shard not in over}
+            leaving = tuple(shard for shard in over if shard not in taken)
+            taken.clear()
+            if gained or leaving:
+                yield ShardChange(gained, leaving)
+            for shard in over:
+                with suppress(CoorddError):
+                    await self._held.pop(shard).release()
+            wait = _HAND_OVER_SECONDS if wanted - self._held.keys() else _LOOK_SECONDS
+
+    async def _take(self, shard: int) -> Index:
+        """Try to take a shard. Returns its generation, or 0 if another process still has it."""
+        lock = self._client.lock(f"{self.name}/{shard}", ttl=self._ttl, wait=0)
+        try:
+            await lock.acquire()
+        except ConflictError:
+            return 0
+        self._held[shard] = lock
+        return lock.token
+
+
+def owners(members: tuple[str, ...], count: int) -> list[str]:
+    """Return the owner of each shard. They are spread evenly, and few move when members change."""
+    room = dict.fromkeys(members, -(-count // max(1, len(members))))
+    chosen = []
+    for shard in range(count):
+        free = [member for member, left in room.items() if left]
+        owner = max(free, key=lambda member: hashlib.blake2b(f"{member}/{shard}".encode()).digest(), default="")
+        if owner:
+            room[owner] -= 1
+        chosen.append(owner)
+    return chosen

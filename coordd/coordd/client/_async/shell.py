@@ -1,0 +1,54 @@
+"""Background work, events and cancellation for asyncio.
+
+`_sync/shell.py` has the same functions for threads.
+"""
+
+import asyncio
+from asyncio import Event, Future, sleep
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from typing import Any, ParamSpec, TypeAlias, TypeVar
+
+__all__ = ["Event", "Future", "Worker", "has_ended", "notify", "shielded", "sleep", "start", "to_its_end", "wait"]
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+Worker: TypeAlias = "asyncio.Task[None]"
+"""Work in the background."""
+
+_unfinished: set["asyncio.Task[Any]"] = set()
+"""Tasks of `to_its_end`. An event loop has only weak references, so they could be deleted."""
+
+
+def start(work: Callable[[], Coroutine[Any, Any, None]], name: str) -> Worker:
+    return asyncio.get_running_loop().create_task(work(), name=name)
+
+
+def has_ended(worker: Worker) -> bool:
+    """Return whether the work has ended, or can't go on because its event loop is closed."""
+    return worker.done() or worker.get_loop().is_closed()
+
+
+async def wait(event: Event, seconds: float) -> None:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            await event.wait()
+
+
+def notify(callback: Callable[[], None], name: str) -> None:
+    """Call an application's callback soon, from the event loop, which handles its exceptions."""
+    asyncio.get_running_loop().call_soon(callback)
+
+
+async def to_its_end(work: Callable[P, Coroutine[Any, Any, T]], *args: P.args, **kwargs: P.kwargs) -> T:
+    """Run a coroutine to its end, in the background if the caller is cancelled."""
+    task = asyncio.get_running_loop().create_task(work(*args, **kwargs))
+    _unfinished.add(task)
+    task.add_done_callback(_unfinished.discard)
+    return await asyncio.shield(task)
+
+
+shielded = to_its_end
+"""The same as `to_its_end`. They differ only for threads, where a call that nobody can cancel needs
+no extra thread."""

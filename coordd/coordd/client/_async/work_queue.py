@@ -1,0 +1,158 @@
+"""A work queue. Each job is done by one worker, and by another one if that worker dies.
+
+    queue = AsyncWorkQueue(client, "mail")
+    await queue.put("to: anna")
+    async with await queue.take() as job:    # on any host
+        deliver(job.value)
+
+A worker holds a lock for its job. `jobs.py` describes the keys of a queue.
+"""
+
+import random
+import time
+import uuid
+from contextlib import suppress
+from typing import Self
+
+from coordd.client import jobs, request_types
+from coordd.client._async.lock import AsyncLock
+from coordd.client._async.requests import AsyncRequests
+from coordd.client._async.shell import to_its_end
+from coordd.client.settings import clock
+from coordd.errors import ConflictError, CoorddError, DeniedError, InvalidError, LockLostError, NoJobError
+from coordd.messages.query import Keys, KvList
+
+_LONGEST_READ_SECONDS, _SHORTEST_READ_SECONDS = 30.0, 0.01
+_LONGEST_NAME = 98
+"""Longest name of a queue. The key of each job contains it and is also the name of a lock, which
+has up to 128 characters."""
+_CHOICE = 16
+"""A worker first tries the oldest jobs, this many of them in random order, so that workers who look
+at the same time rarely choose the same job."""
+
+
+class AsyncJob:
+    """A job that this worker has taken, for a `with` block. The job is done when the block ends
+    without an error.
+
+    If the block ends with an error, the job is tried again after a pause. If it is interrupted, for
+    example by KeyboardInterrupt, the next worker gets the job at once.
+    """
+
+    def __init__(
+        self,
+        client: AsyncRequests,
+        lock: AsyncLock,
+        value: bytes,
+        failures: int = 0,
+        queue: "AsyncWorkQueue | None" = None,
+    ) -> None:
+        self.lock = lock
+        """The lock of the job. `lock.check` tells whether the job still belongs to this worker.
+        With `lock.fence`, writes are refused if it does not."""
+        self.value = value
+        self.failures = failures
+        """How often the job has failed before."""
+        self._client = client
+        self._queue = queue
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, kind: type[BaseException] | None, error: object, trace: object) -> None:
+        try:
+            if kind is None:
+                await self._client.kv_delete(self.lock.name, fence=self.lock.fence)
+            elif self._queue is not None and issubclass(kind, Exception):
+                with suppress(CoorddError):  # if this fails, the next worker gets the job at once
+                    await self._queue.put_back(self)
+        except ConflictError as lost:
+            raise LockLostError(f"job {self.lock.name!r} was lost before it was done; another worker does it") from lost
+        finally:
+            await self.lock.__aexit__(kind, error, trace)
+
+
+class AsyncWorkQueue:
+    """A queue for some thousand jobs and some hundred workers. Jobs are taken roughly in the order
+    in which they came.
+
+    - `ttl`: if a worker dies, its job is given to another one after this time.
+    - `pause`: a failed job is tried again after this time. It doubles with each failure, up to five
+      minutes.
+    - `tries`: a job that has failed this often moves to the queue `failed`. None: never. With the
+      defaults this takes about eight hours.
+    """
+
+    def __init__(
+        self, client: AsyncRequests, name: str, *, ttl: float = 15.0, tries: int | None = 100, pause: float = 1.0
+    ) -> None:
+        if len(name) > _LONGEST_NAME:
+            raise InvalidError(f"the name of a queue has up to {_LONGEST_NAME} characters, not {len(name)}")
+        if tries is not None and tries < 1:
+            raise InvalidError(f"queue {name!r}: a job is tried at least once, not {tries} times")
+        if not 0 <= pause <= jobs.LONGEST_PAUSE_SECONDS:
+            raise InvalidError(f"queue {name!r}: a pause is 0 to {jobs.LONGEST_PAUSE_SECONDS:g} s, not {pause} s")
+        self.name = name
+        self._client = client
+        self._ttl = ttl
+        self._tries = tries
+        self._pause = pause
+
+    @property
+    def failed(self) -> "AsyncWorkQueue":
+        """The queue NAME.failed, with the jobs that have failed too often. Raises: InvalidError if
+        its name would be too long. Then failed jobs stay in this queue and are tried for ever."""
+        return AsyncWorkQueue(self._client, f"{self.name}.failed", ttl=self._ttl, tries=None, pause=self._pause)
+
+    async def put(self, value: bytes | str) -> None:
+        await self._client.kv_put(jobs.new_key(self.name, time.time_ns(), uuid.uuid4().hex), value, cas=0)
+
+    async def take(self, wait: float | None = None) -> AsyncJob:
+        """Wait for a job. Raises: NoJobError after `wait` seconds; NoAnswerError or NoLeaderError
+        if the cluster can't be reached."""
+        deadline = None if wait is None else clock() + wait
+        index, pause = 0, _LONGEST_READ_SECONDS
+        while True:
+            left = _LONGEST_READ_SECONDS if deadline is None else deadline - clock()
+            longest = max(min(left, pause, _LONGEST_READ_SECONDS), _SHORTEST_READ_SECONDS)
+            query = KvList(f"{self.name}/", keys_only=True)
+            found = await self._client.read(query, index=index, wait=longest if index else 0.0)
+            free, pause = jobs.ready(self.name, set(request_types.expect(found.value, Keys).keys), time.time_ns())
+            for key in _shuffled(free):
+                if job := await self._try(key):
+                    return job
+            if left <= 0:
+                raise NoJobError(f"queue {self.name!r} had no job within {wait} s")
+            index = found.index
+
+    async def put_back(self, job: AsyncJob) -> None:
+        """Postpone a failed job, or move it to the queue `failed`. Raises: a RequestError. The job
+        is then unchanged."""
+        key, fence, failures = job.lock.name, job.lock.fence, job.failures + 1
+        if self._tries is not None and failures >= self._tries:
+            with suppress(DeniedError, InvalidError):  # no permission for the queue `failed`, or its name is too long
+                await self._client.transact(jobs.put_aside(self.failed.name, key, job.value, fence))
+                return
+        again = jobs.try_again(self.name, key, job.value, fence, failures, self._pause, time.time_ns())
+        await self._client.transact(again)
+
+    async def _try(self, key: str) -> AsyncJob | None:
+        lock = self._client.lock(key, ttl=self._ttl, wait=0)
+        try:
+            await lock.acquire()
+        except ConflictError:  # another worker was faster
+            return None
+        try:
+            pair = await self._client.kv_get(key)
+        except BaseException as error:  # otherwise the job would stay locked
+            await to_its_end(lock.__aexit__, type(error), error, None)
+            raise
+        if pair is None:  # another worker has already done the job
+            await lock.release()
+            return None
+        return AsyncJob(self._client, lock, pair.value or b"", pair.flags, self)
+
+
+def _shuffled(keys: list[str]) -> list[str]:
+    first = keys[:_CHOICE]
+    return random.sample(first, len(first)) + keys[_CHOICE:]

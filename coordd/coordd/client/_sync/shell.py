@@ -1,0 +1,79 @@
+"""Background work and events for threads.
+
+`_async/shell.py` has the same functions for asyncio.
+"""
+
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future
+from threading import Event
+from time import sleep
+from typing import ParamSpec, TypeAlias, TypeVar
+
+__all__ = [
+    "Event",
+    "Future",
+    "Worker",
+    "begin",
+    "has_ended",
+    "notify",
+    "shielded",
+    "sleep",
+    "start",
+    "to_its_end",
+    "wait",
+]
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+Worker: TypeAlias = threading.Thread
+"""Work in the background."""
+
+
+def start(work: Callable[[], None], name: str) -> Worker:
+    worker = threading.Thread(target=work, name=name, daemon=True)
+    worker.start()
+    return worker
+
+
+def has_ended(worker: Worker) -> bool:
+    """Return False. Unlike a task, which may end with its event loop, the renewer's thread clears
+    the reference to itself before it ends."""
+    return False
+
+
+def wait(event: Event, seconds: float) -> None:
+    event.wait(seconds)
+
+
+def notify(callback: Callable[[], None], name: str) -> None:
+    """Call an application's callback on a thread of its own, where it can't hold up the caller."""
+    start(callback, name)
+
+
+def begin(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> "Future[T]":
+    """Call a function on a daemon thread of its own, and return its future."""
+    future: Future[T] = Future()
+
+    def run() -> None:
+        try:
+            future.set_result(work(*args, **kwargs))
+        except BaseException as error:
+            future.set_exception(error)
+
+    try:
+        start(run, "coordd-work")
+    except RuntimeError as error:  # there are too many
+        future.set_exception(error)
+    return future
+
+
+def to_its_end(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+    """Call a function on a thread of its own, where it goes on if the caller is interrupted."""
+    return begin(work, *args, **kwargs).result()
+
+
+def shielded(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+    """Call the function. It needs no protection here, since nobody can cancel a thread."""
+    return work(*args, **kwargs)

@@ -1,0 +1,262 @@
+"""The last answers of other datacenters, so that failover works while a line is cut.
+
+For each query and token there is one subscription, however many callers ask for its result with the
+consistency `stale`. An answer tells for how long changes may be missing.
+
+The answers are also on disk, in one bounded file, and serve after a restart until the other side has
+answered again. The file has only hashes of tokens. While the line is up, a token is shown nothing
+that the other side has not shown it since the start.
+
+All answers share limited room. Whoever asks for much only pushes out what was kept for the same
+token, and answers without content push out no others.
+"""
+
+import asyncio
+import contextlib
+import hashlib
+import os
+import time
+from collections import OrderedDict
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import msgspec
+
+from coordd.access.builtin import ANONYMOUS
+from coordd.errors import BusyError, CoorddError, NoPathError
+from coordd.gateway.wan_link import NO_PATH, Line
+from coordd.messages.client import Read, ReadResult, View
+from coordd.messages.entry import UNREADABLE
+from coordd.messages.prepared_query import PreparedQuery
+from coordd.messages.query import Health, Query
+from coordd.messages.value_count import FREE_BYTES, decoded_size
+from coordd.quotas import Caller, OverShareError, Places, Share
+from coordd.services.query_selection import chosen
+from coordd.types import Index
+
+MOST_BYTES = 32 * 1024 * 1024
+_OVERHEAD_BYTES = 8 * 1024
+_OF_TOKEN = Share(1 / 4, "with this token", binds_trusted=True)
+_OF_EMPTY = Share(1 / 16, "without content", binds_trusted=True)
+_UNUSED_SECONDS = 600.0
+"""How long an answer is kept after its last use. While the line is cut, it is kept on."""
+_KEPT_SECONDS = 7 * 24 * 3600.0
+"""How long an answer stays in the file without news."""
+_encoder = msgspec.msgpack.Encoder()
+_health = msgspec.msgpack.Decoder(Health)
+
+
+class Saved(msgspec.Struct, frozen=True, array_like=True):
+    key: bytes
+    value: bytes
+    index: Index
+    filtered: bool
+    known_at: float
+    """Unix seconds at which it was still up to date."""
+
+
+_saved = msgspec.msgpack.Decoder(list[Saved])
+
+
+class _Result(NamedTuple):
+    value: bytes
+    changed: Index
+    filtered: bool
+
+
+class _Kept:
+    def __init__(self, key: bytes, token: str, query: Query) -> None:
+        self.key = key
+        self.token = "" if token == ANONYMOUS else token
+        self.overhead = _OVERHEAD_BYTES + max(0, decoded_size(query) - FREE_BYTES)
+        """Bytes that the subscription and its query take."""
+        self.readers = 0
+        self.room: tuple[Caller, int] = (), 0
+        """For whom the size of the result is counted. Without room, it ends with its readers."""
+        self.result: _Result | None = None
+        self.known_at = 0.0
+        """Unix seconds, for a result from an earlier run; 0 once the other side has answered."""
+        self.error: CoorddError | None = None
+        self.changed = asyncio.Event()
+        """Set when the result or the error changes. Another event takes its place then."""
+        self.used_at = time.monotonic()
+        self.line: Line | None = None
+        self.task: asyncio.Task[None] | None = None
+
+    def wake(self) -> None:
+        self.changed.set()
+        self.changed = asyncio.Event()
+
+
+class LastAnswers:
+    def __init__(self, path: Path | None) -> None:
+        self._path = path
+        self._kept: OrderedDict[bytes, _Kept] = OrderedDict()
+        """The one that was used last stands at the end."""
+        self._old = {one.key: one for one in _load(path)} if path is not None else {}
+        self._is_dirty = False
+        self._places = Places(MOST_BYTES, "bytes")
+
+    async def read(
+        self, line: Line, read: Read, token: str, budget: float, choice: PreparedQuery | None = None
+    ) -> ReadResult:
+        """Answer a `stale` read. With an index, wait for a later change of the result. With
+        `choice`, return only the instances that this prepared query chooses. Raises: NoPathError if
+        nothing is kept and there is no path; the error of the other side."""
+        kept = self._find(line, read.query, token)
+        kept.readers += 1
+        try:
+            return _shown(kept, await self._read(kept, line, read, budget), line, choice)
+        finally:
+            kept.readers -= 1
+            if not (kept.readers or kept.room[1]):
+                self._end(kept)
+
+    async def _read(self, kept: _Kept, line: Line, read: Read, budget: float) -> _Result:
+        wait = read.wait_ms / 1000 if read.index else 0.0
+        until = time.monotonic() + min(wait, 0.9 * budget)
+        while True:
+            if kept.error is not None:
+                raise kept.error.with_traceback(None)
+            changed = kept.changed
+            if kept.result is None or kept.known_at:
+                await line.settled(budget)
+                if line.up:
+                    with contextlib.suppress(NoPathError):  # the line was cut meanwhile
+                        await line.unless_cut(asyncio.ensure_future(changed.wait()), has_effect=False)
+                    continue
+                if kept.result is None:
+                    raise NoPathError(NO_PATH)
+            left = until - time.monotonic()
+            if kept.result.changed > read.index or left <= 0:
+                return kept.result
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(left):
+                    await changed.wait()
+
+    def tick(self) -> None:
+        now = time.monotonic()
+        for kept in list(self._kept.values()):
+            if now - kept.used_at < _UNUSED_SECONDS:
+                break
+            if kept.line is not None and kept.line.up:
+                self._end(kept)
+
+    def save(self) -> None:
+        """Write the file, if something has changed."""
+        if self._path is None or not self._is_dirty:
+            return
+        self._is_dirty = False
+        oldest = time.time() - _KEPT_SECONDS
+        saved, room = list[Saved](), MOST_BYTES
+        for one in (*filter(None, map(_as_saved, reversed(self._kept.values()))), *reversed(self._old.values())):
+            room -= _OVERHEAD_BYTES + len(one.value)
+            if one.known_at > oldest and room >= 0:
+                saved.append(one)
+        aside = self._path.with_suffix(".new")
+        with contextlib.suppress(OSError):  # without room on the disk, the answers are only in memory
+            with os.fdopen(os.open(aside, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
+                file.write(_encoder.encode(saved[::-1]))
+            aside.replace(self._path)
+
+    def leave(self, line: Line) -> None:
+        """Follow nothing over this line any more. The next line there gets what was known."""
+        for kept in [kept for kept in self._kept.values() if kept.line is line]:
+            if (saved := _as_saved(kept)) is not None and kept.error is None:
+                self._old[kept.key] = saved
+            self._end(kept)
+
+    def _find(self, line: Line, query: Query, token: str) -> _Kept:
+        key = _key(line, query, token)
+        kept = self._kept.get(key)
+        if kept is None:
+            kept = self._kept[key] = _Kept(key, token, query)
+            if (old := self._old.pop(key, None)) is not None:
+                kept.known_at = old.known_at
+                self._keep(kept, _Result(old.value, old.index, old.filtered), is_empty=False)
+            kept.line = line
+            kept.task = asyncio.get_running_loop().create_task(self._follow(kept, line, query, token))
+        kept.used_at = time.monotonic()
+        self._kept.move_to_end(key)
+        return kept
+
+    def _keep(self, kept: _Kept, result: _Result, *, is_empty: bool) -> None:
+        """Make room for the new result of a query. Others end that were not used for longest: if the
+        token has its share already, its own ones. Small answers with readers stay: the number of
+        waiting requests is limited too."""
+        self._places.leave(*kept.room)
+        token, empty = (_OF_TOKEN, kept.token), (_OF_EMPTY, "")
+        caller, size = (empty, token) if is_empty else (token,), kept.overhead + len(result.value)
+        size = min(size, int(_OF_TOKEN.part * MOST_BYTES))
+        kept.room, kept.result = ((), 0), result
+        while True:
+            try:
+                self._places.take(caller, size, trusted=True)
+                break
+            except BusyError as error:
+                over = error.party if isinstance(error, OverShareError) else None
+                others = [one for one in self._kept.values() if one.room[1] and over in (None, *one.room[0])]
+                unused = [one for one in others if not one.readers]
+                if not others or (not unused and len(result.value) < _OVERHEAD_BYTES):
+                    return
+                self._end((unused or others)[0])
+        kept.room = caller, size
+
+    async def _follow(self, kept: _Kept, line: Line, query: Query, token: str) -> None:
+        try:
+            async with contextlib.aclosing(line.client.subscribe(query, token=token)) as views:
+                async for view in views:
+                    self._keep(kept, _result(view), is_empty=not any(msgspec.structs.astuple(view.value)))
+                    kept.known_at = 0.0
+                    self._is_dirty = True
+                    kept.wake()
+        except CoorddError as error:
+            kept.error = error
+            self._end(kept)
+
+    def _end(self, kept: _Kept) -> None:
+        if self._kept.get(kept.key) is not kept:
+            return
+        del self._kept[kept.key]
+        self._places.leave(*kept.room)
+        if kept.task is not None and kept.error is None:
+            kept.task.cancel()
+        kept.error = kept.error or NoPathError(NO_PATH)
+        kept.wake()
+        self._is_dirty = True
+
+
+def _shown(kept: _Kept, result: _Result, line: Line, choice: PreparedQuery | None) -> ReadResult:
+    value: Any = msgspec.Raw(result.value)
+    if choice is not None:
+        value = Health(chosen(choice, _health.decode(result.value)))
+    age = time.time() - kept.known_at if kept.known_at else line.silence
+    return ReadResult(
+        result.changed, value, age_ms=max(0, int(age * 1000)), known_leader=line.up, filtered=result.filtered
+    )
+
+
+def _as_saved(kept: _Kept) -> Saved | None:
+    if kept.result is None:
+        return None
+    known_at = kept.known_at or time.time() - (kept.line.silence if kept.line is not None else 0.0)
+    return Saved(kept.key, *kept.result, known_at)
+
+
+def _result(view: View) -> _Result:
+    return _Result(_encoder.encode(view.value), view.changed or view.index, view.filtered)
+
+
+def _key(line: Line, query: Query, token: str) -> bytes:
+    asked = _encoder.encode([line.joined.name, line.joined.cluster_id, query, token])
+    return hashlib.sha256(asked).digest()
+
+
+def _load(path: Path) -> Iterable[Saved]:
+    """Read the file. One that is missing or damaged counts as empty."""
+    try:
+        content = path.read_bytes()
+        return _saved.decode(content) if len(content) <= 2 * MOST_BYTES else []
+    except (OSError, *UNREADABLE):
+        return []

@@ -1,0 +1,178 @@
+"""Exchange the messages with which servers found a cluster.
+
+Servers that know each other's keys from `[[servers]]` use the Raft port, once an operator has told
+one of them to found the cluster. Servers that share a secret use the meeting port, and begin by
+themselves.
+"""
+
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from coordd.errors import ConflictError, DamagedError
+from coordd.messages.bootstrap import FoundingNote, FoundingQuestion, Here, Wanted
+from coordd.raft.events import Founded
+from coordd.raft.output import Accepted
+from coordd.server.assembly import Parts
+from coordd.server.bootstrap.join import Meeting
+from coordd.server.bootstrap.participant import FoundingTalk, ToSay
+from coordd.server.deps import Ports
+from coordd.server.listeners import Doors
+from coordd.server.members.server_discovery import ServerDiscovery, misses_leader
+from coordd.settings.host_address import reached_at
+from coordd.storage.bootstrap import FoundingRecord, read_founding, write_founding
+from coordd.storage.recovery import Recovered
+from coordd.transport.security import KeyPair
+from coordd.types import Configuration, Member, ServerId, server_name
+
+_SAY_SECONDS = 0.5
+
+
+def founding_record(folder: Path, me: ServerId, recovered: Recovered) -> FoundingRecord:
+    """Return what this server has promised while a cluster was founded. Once the log has a
+    configuration, the file may be missing or damaged: the first log entry says the same. Raises:
+    DamagedError, StorageError."""
+    try:
+        record = read_founding(folder, me)
+    except DamagedError:
+        if recovered.newest_configuration is None:
+            raise
+        record = FoundingRecord()
+    if record == FoundingRecord() and recovered.configurations:
+        index, configuration = recovered.configurations[0]
+        # After `coordctl operator recover` the log begins with the configuration of an earlier
+        # cluster.
+        if index == 1 and configuration.cluster_id == recovered.configurations[-1][1].cluster_id:
+            return FoundingRecord(configuration=configuration)
+    return record
+
+
+class Founders:
+    """This server's part in founding its cluster, with the messages to the other founding servers."""
+
+    def __init__(
+        self,
+        parts: Parts,
+        ports: Ports,
+        doors: Doors,
+        pair: KeyPair,
+        recovered: Recovered,
+        discovery: ServerDiscovery,
+    ) -> None:
+        """Create this server's part. `pair` is its key pair. Raises: ConfigError, DamagedError,
+        StorageError."""
+        settings, hello, links, operator = ports.settings, ports.hello, ports.links, parts.operator
+        addresses = reached_at(settings.raft_advertised), reached_at(settings.client_advertised)
+        self._me = me = Member(ports.me, *addresses, pair.public, voter=True)
+        self._node = parts.node
+        self._links = links
+        self._roster = ports.roster
+        self._operator = operator
+        self._doors = doors
+        self._log = ports.log
+        self._now = 0.0
+        self._say_at = 0.0
+        self._talk = FoundingTalk(
+            me=me,
+            cluster_name=settings.cluster_name,
+            names=[*settings.expected_names, *(entry.name for entry in settings.servers)],
+            record=founding_record(settings.data_dir, me.id, recovered),
+            write=lambda record: write_founding(settings.data_dir, me.id, record),
+            cluster_id=self._cluster_id,
+        )
+        self._talk.wanted = me.name in settings.expected_names
+        operator.awaited = lambda: self._talk.missing
+        self._meeting: Meeting | None = None
+        if doors.meeting is not None:
+            self._meeting = Meeting(
+                ports,
+                doors,
+                pair,
+                self._talk,
+                operator,
+                here=lambda: Here(
+                    me if hello.raft_address else self._as_reached(), links.cluster_id, hello.boot, hello.level
+                ),
+                greeted=self._greeted,
+                told=discovery.told,
+            )
+
+    def turn(self, now: float) -> None:
+        """Send what is due, and found the cluster once the servers have agreed. Raises:
+        StorageError, ConfigError."""
+        self._now = now
+        alone = misses_leader(self._node.raft.replica, now)
+        if self._meeting is not None:
+            self._meeting.turn(now, alone=alone)
+        elif alone and now >= self._say_at:
+            self._say_at = now + _SAY_SECONDS
+            self._say(self._talk.turn())
+        self._go_on()
+
+    def heard(self, key: str, note: FoundingNote, now: float) -> None:
+        """Handle a message from the server with this key. Raises: StorageError."""
+        self._now = now
+        message = note.message
+        if not isinstance(message, FoundingQuestion):
+            self._say(self._talk.answered(server_name(note.sender), message))
+        elif (answer := self._talk.heard(message)) is not None:
+            self._links.send_to_key(key, FoundingNote(self._me.id, answer))
+            if isinstance(message, Wanted):
+                self._talk.give_up()  # the answer has told the other server why
+        self._go_on()
+
+    def close(self) -> None:
+        if self._meeting is not None:
+            self._meeting.hang_up()
+
+    def _as_reached(self) -> Member:
+        """Return this server with the host at which the members reach it. They connect to the address
+        that it gives, and that of its default interface may lead nowhere."""
+        me = self._me
+        place = next((self._links.place_of(one, self._now) for one in self._node.members if one.id == me.id), "")
+        host, port = (place or me.raft_address).rpartition(":")[0], me.raft_address.rpartition(":")[2]
+        return replace(me, raft_address=f"{host}:{port}")
+
+    def _greeted(self, here: Here) -> str:
+        """Handle the introduction of a server that hears no leader. Returns why the cluster does
+        not admit it, or "". This server connects to the address that a member gives. If all servers
+        have moved at once, no leader can tell the new addresses."""
+        member = here.member
+        is_known = here.cluster_id == self._links.cluster_id and member.public_key in self._roster.contacts()
+        if is_known and self._roster.greeted(member.id, member.public_key, member.raft_address):
+            self._links.follow_roster()
+        return self._operator.admissions.greeted(here)
+
+    def _say(self, messages: ToSay) -> None:
+        listed = self._roster.listed()
+        for name, message in messages:
+            if name in listed:
+                self._links.send_to_key(listed[name].public_key, FoundingNote(self._me.id, message))
+
+    def _go_on(self) -> None:
+        """Begin the log as was agreed on, and tell the operator of the outcome."""
+        if self._node.configuration is not None:
+            self._doors.tells_refused = True
+            if self._operator.founding_asked:
+                self._operator.founded()
+        elif self._talk.configuration is not None:
+            self._begin(self._talk.configuration)
+        elif self._operator.founding_asked:
+            self._talk.wanted = True
+            if self._talk.obstacles:
+                reason = "; ".join(self._talk.obstacles.values())
+                self._log.error("founding refused", reason=reason)
+                self._operator.founding_failed(ConflictError(reason))
+                self._talk.give_up()
+
+    def _cluster_id(self) -> str:
+        replica = self._node.raft.replica
+        # An older version may have founded a cluster. This server may have voted in it before it
+        # learned the cluster's ID.
+        has_voted = replica.vote is not None
+        return self._links.cluster_id or ("unknown" if has_voted else "")
+
+    def _begin(self, configuration: Configuration) -> None:
+        if isinstance(self._node.found(Founded(configuration, campaigns=self._talk.is_founder), self._now), Accepted):
+            names = [member.name for member in configuration.members]
+            self._log.info("founded", cluster=configuration.cluster_id, servers=names)

@@ -1,0 +1,239 @@
+"""The meeting port, where servers that share a secret found a cluster and learn each other's keys.
+
+While a server hears no leader, it calls the other servers in `join` at their meeting ports. It
+sends the messages of `participant.py`, and `Here`, which introduces it. The answer to `Here` is a
+list of the cluster's servers. Its sender knows the secret, so it is trusted: from then on this
+server connects to the listed servers, and accepts them, under their own keys.
+
+A client that knows the public key derived from the secret may ask for names, addresses and public
+keys of the servers, as anybody may at a client port. Everything else needs the proof that the
+sender knows the secret itself. Any message may be lost: all are repeated, and promises are on disk.
+"""
+
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+
+from coordd.errors import CoorddError, NoLeaderError, TransportError
+from coordd.messages.bootstrap import FoundingAnswer, FoundingQuestion, Here, Outside
+from coordd.messages.client import Reply, Request, Servers, ServersRequest
+from coordd.messages.codec import encode_reply
+from coordd.messages.join import (
+    Greeting,
+    GreetingAnswer,
+    decode_greeting_answer,
+    decode_meeting,
+    encode_greeting,
+)
+from coordd.server.bootstrap.participant import FoundingTalk
+from coordd.server.deps import Ports
+from coordd.server.listeners import Doors
+from coordd.server.requests.operator import Operator
+from coordd.server.rpc.replies import error_body
+from coordd.settings.formats import split_seed
+from coordd.transport.clients import Connection
+from coordd.transport.security import KeyPair
+
+_MESSAGES, _BYTES = 64, 1024 * 1024
+"""Most messages and bytes that are taken in one turn."""
+_SAY_SECONDS = 1.0
+_MOST_CALLED = 32
+"""Greatest number of servers that are called at the same time."""
+_ANSWER_SECONDS = 3.0
+_TELL_AFTER, _TELL_AGAIN = 5.0, 60.0
+
+
+@dataclass(slots=True)
+class _Call:
+    """A connection to one address."""
+
+    name: str
+    """Name of the server that should answer there, or "" if any server may."""
+    seed: str
+    connection: Connection
+    begun: float
+    unsaid: list[bytes] = field(default_factory=list)
+    """The newest messages, which wait for the connection."""
+
+
+class Meeting:
+    """The meeting port of one server, and its calls to others. The loop's thread owns it."""
+
+    def __init__(
+        self,
+        ports: Ports,
+        doors: Doors,
+        pair: KeyPair,
+        talk: FoundingTalk,
+        operator: Operator,
+        *,
+        here: Callable[[], Here],
+        greeted: Callable[[Here], str],
+        told: Callable[[Servers, float], None],
+    ) -> None:
+        """Create the meeting, for which `doors` must have a port and a secret.
+
+        - `here` returns the introduction of this server.
+        - `greeted` takes that of another server, and returns why the cluster does not admit it, or "".
+        - `told` takes the list of the cluster's servers that another server has sent.
+        """
+        assert doors.meeting is not None
+        assert doors.secret is not None
+        self._socket = doors.meeting
+        self._secret = doors.secret
+        self._pair = pair
+        self._proof = self._secret.prove(pair.public)
+        seeds = map(split_seed, ports.settings.seeds)
+        self._seeds = [(other, address) for other, address in seeds if other != ports.settings.name]
+        self._resolver = ports.resolver
+        self._context = doors.context
+        self._talk = talk
+        self._operator = operator
+        self._here = here
+        self._greeted = greeted
+        self._told = told
+        self._log = ports.log
+        self._calls: dict[str, _Call] = {}
+        """Open calls by numeric address."""
+        self._faults: dict[str, str] = {}
+        """Why a server in `join` was not reached, by its entry there."""
+        self._leader_at = -math.inf
+        """When a server last told of a leader. `notices.py` then says how this server gets in."""
+        self._say_at = 0.0
+        self._alone_since: float | None = None
+        self._tell_at = 0.0
+        self._said = ""
+
+    def turn(self, now: float, *, alone: bool) -> None:
+        """Answer others, and call them if this server hears no leader (`alone`). Raises:
+        StorageError, ConfigError."""
+        self._answer(now)
+        if not alone:
+            self.hang_up()
+            self._alone_since = None
+            return
+        if self._alone_since is None:
+            self._alone_since = now
+        if now >= self._say_at:
+            self._say_at = now + _SAY_SECONDS
+            self._call(now)
+            for call in self._calls.values():
+                call.unsaid = []
+            self._say(self._talk.turn())
+            self._say([("", self._here())])
+        for address, call in list(self._calls.items()):
+            self._go_on(address, call, now)
+        self._explain(now)
+
+    def hang_up(self) -> None:
+        for call in self._calls.values():
+            call.connection.close()
+        self._calls = {}
+
+    # --- answering ----------------------------------------------------------------------------------------------------
+
+    def _answer(self, now: float) -> None:
+        if self._socket.met_another_secret(now):
+            self._log.warning(
+                "a server or agent with another secret tried to connect",
+                port=self._socket.address,
+                advice="give all the same secret",
+            )
+        for connection, frame in self._socket.take(_MESSAGES, _BYTES):
+            try:
+                message = decode_meeting(frame)
+            except TransportError:
+                continue
+            if isinstance(message, Request):
+                self._socket.send(connection, encode_reply(self._reply(message)))
+                continue
+            if self._secret.is_proved(self._socket.sender_key(), message.proof):
+                for answer in self._hear(message.message):
+                    self._socket.send(connection, encode_greeting(GreetingAnswer(answer)))
+
+    def _reply(self, request: Request) -> Reply:
+        """Answer an agent or client, which asks here until it knows the servers."""
+        servers = self._operator.overview.servers()
+        if isinstance(request.body, ServersRequest) and servers.servers:
+            return Reply(request.id, servers)
+        return Reply(request.id, error_body(NoLeaderError("servers meet here: they answer at their client ports")))
+
+    def _hear(self, message: FoundingQuestion | Here) -> list[FoundingAnswer | Servers | Outside]:
+        if not isinstance(message, Here):
+            answer = self._talk.heard(message)
+            return [answer] if answer else []
+        if message.member.public_key != self._socket.sender_key():
+            return []  # a server may introduce only itself
+        reason = self._greeted(message)
+        return [self._operator.overview.servers(), *([Outside(reason)] if reason else [])]
+
+    # --- calling ------------------------------------------------------------------------------------------------------
+
+    def _call(self, now: float) -> None:
+        """Open missing connections, and replace those to names that have another address now."""
+        wanted: dict[str, tuple[str, str]] = {}
+        for name, seed in self._seeds:
+            found = [self._resolver.choose(seed)] if name else self._resolver.addresses(seed)
+            wanted |= {address: (name, seed) for address in found if address}
+            if fault := self._resolver.fault(seed):
+                self._faults[seed] = fault
+        for address in [known for known, call in self._calls.items() if wanted.get(known) != (call.name, call.seed)]:
+            self._calls.pop(address).connection.close()
+        for address, (name, seed) in list(wanted.items())[:_MOST_CALLED]:
+            if address not in self._calls:
+                try:
+                    connection = Connection.to_server(self._context, address, self._secret.pair.public, self._pair)
+                except CoorddError as error:
+                    self._faults[seed] = str(error)
+                    continue
+                self._calls[address] = _Call(name, seed, connection, now)
+
+    def _say(self, messages: Sequence[tuple[str, FoundingQuestion | Here]]) -> None:
+        """Queue messages, each for the server with that name. "" stands for all servers."""
+        for call in self._calls.values():
+            said = [message for name, message in messages if name in ("", call.name)]
+            call.unsaid += [encode_greeting(Greeting(self._proof, message)) for message in said]
+
+    def _go_on(self, address: str, call: _Call, now: float) -> None:
+        connection = call.connection
+        if connection.up:
+            self._faults.pop(call.seed, None)
+            for frame in call.unsaid:
+                connection.send(frame)
+            call.unsaid = []
+        elif connection.lost or connection.rejected:
+            if connection.rejected:
+                self._faults[call.seed] = f"{address} refuses this server: has it the same secret?"
+            del self._calls[address]
+            connection.close()
+            self._resolver.failed(call.seed, address)
+            return
+        elif now - call.begun > _ANSWER_SECONDS:
+            self._faults[call.seed] = f"nobody answers at {address}"
+            self._resolver.failed(call.seed, address)
+        for frame in connection.receive(_MESSAGES):
+            try:
+                answer = decode_greeting_answer(frame)
+            except TransportError as error:
+                self._log.warning("unreadable answer", address=address, reason=str(error))
+                continue
+            if isinstance(answer, Servers):
+                if any(server.leader for server in answer.servers):
+                    self._leader_at = now
+                self._told(answer, now)
+            elif isinstance(answer, Outside):
+                self._operator.refused(answer.reason)
+            else:
+                self._say(self._talk.answered(call.name, answer))
+
+    def _explain(self, now: float) -> None:
+        """Log why this server is still alone: after some seconds, when the reason changes, and once
+        a minute."""
+        if now < self._leader_at + _TELL_AGAIN or self._alone_since is None:
+            return
+        if now < max(self._alone_since, self._tell_at) + _TELL_AFTER:
+            return
+        reasons = "; ".join(sorted({*self._talk.obstacles.values(), *self._faults.values()}))
+        if reasons and (reasons != self._said or now >= self._tell_at + _TELL_AGAIN):
+            self._said, self._tell_at = reasons, now
+            self._log.warning(f"no cluster yet: {reasons}")

@@ -1,0 +1,250 @@
+"""One server's side of the conversation in which a cluster is founded. It follows the rules of
+`protocol.py` and returns the messages to send.
+
+The caller transports them, and calls `turn` about once a second while no leader is heard. `turn`
+repeats what is still needed, because any message may be lost.
+"""
+
+import uuid
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import TypeAlias
+
+from coordd.errors import DiskFullError
+from coordd.messages.bootstrap import (
+    NO_BALLOT,
+    Ask,
+    Ballot,
+    Belongs,
+    Found,
+    FoundingAnswer,
+    FoundingQuestion,
+    Free,
+    Overtaken,
+    Refused,
+    Wanted,
+)
+from coordd.server.bootstrap import protocol
+from coordd.storage.bootstrap import FoundingRecord
+from coordd.types import Configuration, Member, server_name
+
+ToSay: TypeAlias = list[tuple[str, FoundingQuestion]]
+"""Messages to send, each with the name of its receiver."""
+
+_FOUNDER = ""
+"""Key in `obstacles` for the server that asks, which may claim to be the founder under any name."""
+
+
+class FoundingTalk:
+    """What one server has promised, asked and heard while a cluster is founded."""
+
+    def __init__(
+        self,
+        *,
+        me: Member,
+        cluster_name: str,
+        names: Sequence[str],
+        record: FoundingRecord,
+        write: Callable[[FoundingRecord], None],
+        cluster_id: Callable[[], str],
+        draw_id: Callable[[], str] = lambda: uuid.uuid4().hex,
+    ) -> None:
+        """Create the conversation.
+
+        - `names` are the founding servers. This server need not be one of them.
+        - `write` must make a record durable before it returns.
+        - `cluster_id` returns the cluster that this server belongs to, or "".
+        """
+        self._me = me
+        self._cluster_name = cluster_name
+        self._names = tuple(sorted(names))
+        self._others = [name for name in self._names if name != me.name]
+        self._record = record
+        self._write = write
+        self._led_cluster_id = cluster_id
+        self._draw_id = draw_id
+        self.wanted = False
+        """Whether this server was told to found the cluster, by an operator or by another server."""
+        self._asking = False
+        """Whether this process has asked the others under the ballot in its record."""
+        self._heard: Ballot = NO_BALLOT
+        """The highest ballot that another server has named."""
+        self._acting: set[str] = set()
+        """Names of the other servers that are known to act on the same configuration."""
+        self._answers: dict[str, Free | Belongs] = {}
+        """The last answer of each server to the founder's ballot."""
+        self._telling = Found(record.told, record.configuration) if record.configuration else None
+        self.obstacles: dict[str, str] = {}
+        """What prevents the founding until an operator corrects it, by the other server's name."""
+
+    @property
+    def is_founder(self) -> bool:
+        return self._names[:1] == (self._me.name,)
+
+    @property
+    def configuration(self) -> Configuration | None:
+        """Return the configuration with which the log must begin, or None. The founder campaigns as
+        soon as it has its log, so it waits until a majority acts on the configuration."""
+        waits = self.is_founder and 2 * (1 + len(self._acting)) <= len(self._names)
+        return None if waits else self._record.configuration
+
+    def _cluster_id(self) -> str:
+        own = self._record.configuration
+        return own.cluster_id if own else self._led_cluster_id()
+
+    @property
+    def missing(self) -> list[str]:
+        """Return the names of the servers that this one waits for."""
+        return [name for name in self._others if name not in self._answers] if self.is_founder else [*self._names[:1]]
+
+    # --- asking and telling -------------------------------------------------------------------------------------------
+
+    def turn(self) -> ToSay:
+        """Return the messages to send now. Raises: StorageError."""
+        try:
+            return self._turn()
+        except DiskFullError as error:
+            self.obstacles[self._me.name] = f"server {self._me.name}: {error}"
+            return []
+
+    def _turn(self) -> ToSay:
+        if self._record.configuration is None and (self._cluster_id() or not self.wanted):
+            self._asking, self._telling = False, None
+            return []
+        if self.is_founder and self._must_ask():
+            self._keep(protocol.ask(self._record, self._me.id, self._heard))
+            self._asking, self._answers, self._telling = True, {}, None
+        self._conclude()
+        if self.wanted and not self.is_founder and self._telling is None:
+            return [(name, Wanted(self._me.id)) for name in self._names[:1]]
+        question = Ask(self._record.promised, self._cluster_name, self._names)
+        said: ToSay = [(name, question) for name in self._others if self._asking]
+        return said + self._tell()
+
+    def _must_ask(self) -> bool:
+        """Return whether the founder needs a new ballot. Each stands for one configuration."""
+        if self._asking and self._heard > self._record.promised:
+            return True
+        if self._record.configuration is not None:
+            return not self._asking and self._heard > self._record.told
+        if self._telling is not None:  # the configuration belongs to a cluster without this server
+            known = self._telling.configuration.cluster_id
+            return all(isinstance(a, Free) or a.cluster_id != known for a in self._answers.values())
+        return not self._asking
+
+    def give_up(self) -> None:
+        """Stop asking, until somebody wants a cluster again."""
+        self.wanted = False
+        self.obstacles.clear()
+
+    def answered(self, name: str, answer: FoundingAnswer) -> ToSay:
+        """Handle the answer of the server that is reached by this name. Returns the messages that
+        follow from it at once. Raises: StorageError."""
+        sender = answer.member.id if isinstance(answer, Free) else answer.sender
+        self.obstacles.pop(name, None)
+        if isinstance(answer, Belongs) and answer.cluster_id == self._cluster_id():
+            self._acting.add(name)
+        elif isinstance(answer, Belongs) and not self._is_to_be_told(answer):
+            self.obstacles[name] = (
+                f"server {name} belongs to a cluster already, {answer.cluster_id}: start the other servers of that cluster;"
+                f" if their disks are lost for good, type `coordctl operator recover` on {name}"
+            )
+        if server_name(sender) != name:
+            self.obstacles[name] = f"the name {name} leads to server {server_name(sender)}: correct one of them"
+        elif isinstance(answer, Refused):
+            self.obstacles[name] = answer.reason
+        elif isinstance(answer, Overtaken):
+            self._heard = max(self._heard, answer.ballot)
+        elif self._asking and answer.ballot == self._record.promised:
+            self._answers[name] = answer
+            if self._telling is None:
+                with suppress(DiskFullError):  # the next turn tries again, and reports the full disk
+                    self._conclude()
+                return self._tell()
+        return []
+
+    def _is_to_be_told(self, answer: Belongs) -> bool:
+        """Return whether this server is in the other's cluster without knowing it."""
+        founded = answer.configuration
+        return self._record.configuration is None and founded is not None and founded.member(self._me.id) is not None
+
+    def _conclude(self) -> None:
+        if not self._asking or self._telling is not None:
+            return
+        ballot = self._record.promised
+        configuration = protocol.conclude(self._record, self._me, self._answers, self._others, self._make)
+        if configuration is None:
+            return
+        record = protocol.act(self._record, self._me.id, ballot, configuration)
+        if record is not None:
+            self._keep(record)
+            self._asking = False
+        self._telling = Found(ballot, configuration)
+
+    def _make(self, members: tuple[Member, ...]) -> Configuration:
+        return Configuration(self._draw_id(), self._cluster_name, members)
+
+    def _tell(self) -> ToSay:
+        found = self._telling
+        if found is None:
+            return []
+        members = {member.name for member in found.configuration.members}
+        return [(name, found) for name in self._others if name in members]
+
+    # --- answering ----------------------------------------------------------------------------------------------------
+
+    def heard(self, message: FoundingQuestion) -> FoundingAnswer | None:
+        """Handle a question and return the answer, if there is one. Raises: StorageError."""
+        if isinstance(message, Wanted):
+            if cluster_id := self._cluster_id():
+                return Belongs(NO_BALLOT, self._me.id, cluster_id, self._record.configuration)
+            self.wanted = True
+            return Refused(self._me.id, "; ".join(self.obstacles.values())) if self.obstacles else None
+        try:
+            return self._answer(message) if isinstance(message, Ask) else self._take(message)
+        except DiskFullError as error:
+            return Refused(self._me.id, f"server {self._me.name}: {error}")
+
+    def _answer(self, message: Ask) -> FoundingAnswer:
+        founder = server_name(message.ballot[1])
+        if reason := self._difference(message, founder):
+            self.obstacles[_FOUNDER] = reason
+            return Refused(self._me.id, reason)
+        self.obstacles.pop(_FOUNDER, None)
+        record, reply = protocol.answer(self._record, self._me, self._cluster_id(), message.ballot)
+        self._keep(record)
+        return reply
+
+    def _difference(self, message: Ask, founder: str) -> str:
+        """Return what prevents these two servers from founding a cluster together, or ""."""
+        if message.cluster_name != self._cluster_name:
+            return (
+                f"server {founder} calls its cluster {message.cluster_name}, server {self._me.name} calls it"
+                f" {self._cluster_name}: give both the same cluster_name"
+            )
+        if founder == self._me.name:
+            return f"two servers are called {founder}: give one of them another name"
+        if message.names != self._names or self._me.name not in self._names:
+            return (
+                f"server {founder} founds a cluster of {', '.join(message.names)}, but the file of {self._me.name} names"
+                f" {', '.join(self._names) or 'nobody'}: give both the same list"
+            )
+        return ""
+
+    def _take(self, message: Found) -> FoundingAnswer:
+        cluster_id, own = self._cluster_id(), self._record.configuration
+        if own is None and cluster_id in ("", message.configuration.cluster_id):
+            record = protocol.act(self._record, self._me.id, message.ballot, message.configuration)
+            if record is not None:
+                self._keep(record)
+                self._telling = message
+                cluster_id, own = message.configuration.cluster_id, message.configuration
+            elif not cluster_id:
+                return Overtaken(self._record.promised, self._me.id)
+        return Belongs(message.ballot, self._me.id, cluster_id, own)
+
+    def _keep(self, record: FoundingRecord) -> None:
+        """Write a changed record to the disk. A promise counts only once it is there."""
+        if record != self._record:
+            self._write(record)
+            self._record = record

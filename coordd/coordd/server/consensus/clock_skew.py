@@ -1,0 +1,77 @@
+"""Measure how far the servers' clocks differ, for operators. Nothing in coordd depends on it, so a
+wrong clock would be noticed nowhere else.
+
+Each answer to a heartbeat carries the follower's time of day. The leader compares the answers with
+its own clock, and tells each server in its heartbeats how far that server's clock is ahead. Older
+versions ignore these fields.
+"""
+
+import time
+from collections import deque
+from collections.abc import Callable, Collection
+from statistics import median_low
+
+import msgspec
+
+from coordd.messages.peer import Heartbeat, HeartbeatResponse, RaftMessage
+from coordd.raft.output import Fact
+from coordd.server.runtime.metrics import Observed
+from coordd.types import ServerId
+
+MOST_SECONDS = 5.0
+"""Difference of clocks from which on there is a warning. It includes the time that a message takes."""
+_ANSWERS = 16
+"""Number of kept answers of each server. Only the fastest counts, as others may be delayed."""
+_LEAST_ANSWERS = 4
+"""Number of answers that a new leader needs from each server before it judges clocks."""
+
+
+class Clocks:
+    """The differences between the clocks of the servers, as one server knows them."""
+
+    def __init__(
+        self, observed: Observed, report: Callable[[Fact], None], wall: Callable[[], float] = time.time
+    ) -> None:
+        self._observed = observed
+        self._report = report
+        self.wall = wall
+        """Returns the time of day, in seconds of the Unix epoch."""
+        self._answers: dict[ServerId, deque[float]] = {}
+        """By how many seconds each follower's clock was ahead, for its last answers."""
+
+    def stamped(self, message: RaftMessage) -> RaftMessage:
+        """Return the message with this server's information about clocks."""
+        if isinstance(message, HeartbeatResponse):
+            return msgspec.structs.replace(message, wall=self.wall())
+        if isinstance(message, Heartbeat):
+            return msgspec.structs.replace(message, clock_ahead=self.ahead_of_others(message.receiver))
+        return message
+
+    def heard(self, message: RaftMessage) -> None:
+        if isinstance(message, HeartbeatResponse) and message.wall:
+            answers = self._answers.setdefault(message.sender, deque(maxlen=_ANSWERS))
+            answers.append(message.wall - self.wall())
+            self._judge(self.ahead_of_others(message.receiver))
+        elif isinstance(message, Heartbeat):
+            self._answers.clear()  # another server leads now
+            self._judge(message.clock_ahead)
+
+    def keep_only(self, members: Collection[ServerId]) -> None:
+        for gone in self._answers.keys() - set(members):
+            del self._answers[gone]
+
+    def ahead_of_others(self, server: ServerId) -> float | None:
+        """Return by how many seconds a server's clock is ahead of most others, or None if that is
+        not known. Small differences count as 0."""
+        if not self._answers or any(len(answers) < _LEAST_ANSWERS for answers in self._answers.values()):
+            return None
+        clocks = {peer: max(answers) for peer, answers in self._answers.items()}
+        ahead = clocks.get(server, 0.0) - median_low([0.0, *clocks.values()])
+        return ahead if abs(ahead) >= MOST_SECONDS else 0.0
+
+    def _judge(self, ahead: float | None) -> None:
+        if ahead is None:
+            return
+        before, self._observed.clock_ahead_seconds = self._observed.clock_ahead_seconds, ahead
+        if bool(ahead) is not bool(before):
+            self._report(Fact("clock is wrong" if ahead else "clock is right again", {"ahead_s": round(ahead, 1)}))

@@ -1,0 +1,463 @@
+"""Connect the consensus core with the log, the network and the state.
+
+The core (`coordd.raft`) does no input or output. `Node` tells it each event, such as a message, a
+finished write or a passed deadline. The core answers with an `Output`, and `Node` does what that
+asks for, in the order that `raft/output.py` prescribes. An example, on a follower:
+
+1. `receive` passes an append of the leader to the core.
+2. The core asks to write the entries, and to answer the leader once they are durable. `Node` hands
+   the write to the log writer and holds the answer back.
+3. The writer reports that the write is done. `completed` tells the core and sends the answer.
+4. Once the core knows that the entries are committed, `apply_some` applies them to the state.
+
+`Node` has no sockets, threads or clock of its own, so the daemon and the simulator run the same
+code. Only one thread may call it. Each method takes `now` in monotonic seconds, and finishes all
+its work except what waits for a completion. If one raises InvariantError or StorageError, the
+process must end.
+"""
+
+from collections import deque
+from collections.abc import Callable, Iterable
+from functools import partial
+
+from coordd.errors import CoorddError, DamagedError, DiskFullError, InvariantError, RequestError, invariant
+from coordd.internal_errors import Faults
+from coordd.messages.peer import HeartbeatResponse, InstallSnapshot, RaftMessage
+from coordd.raft import events
+from coordd.raft.output import Fact, Output, ProposalAnswer, ReadReady, Refusal
+from coordd.server.consensus.clock_skew import Clocks
+from coordd.server.consensus.disk_space import StateSpace, quorum_has_space, successor, without_space
+from coordd.server.consensus.replay import Replay
+from coordd.server.consensus.role import Role, Staleness
+from coordd.server.deps import AppliedBatch, Ports
+from coordd.server.runtime.metrics import SLOW_WRITE_SECONDS
+from coordd.server.runtime.time_slices import begin_slice, until
+from coordd.server.snapshots.resync import Refill, others_of
+from coordd.server.snapshots.transfer import Snapshots
+from coordd.state.machine import Machine
+from coordd.storage.failures import RESTORE
+from coordd.storage.recovery import Recovered
+from coordd.storage.writer import (
+    BaseInstalled,
+    CompactLog,
+    Completion,
+    DiskFull,
+    InstallBase,
+    LogCompacted,
+    LogRead,
+    ReadLog,
+    WriterFailed,
+    WritesDone,
+)
+from coordd.types import Base, Index, ServerId, SnapshotMeta, Term
+
+
+class Node(Role):
+    """One server's consensus and state, without its clients."""
+
+    def __init__(self, ports: Ports, machine: Machine, snapshots: Snapshots) -> None:
+        self.raft = raft = ports.raft
+        self.machine = machine
+        self.observed = ports.observed
+        self.reserve = ports.reserve
+        self._clock = ports.clock
+        self.clocks = Clocks(ports.observed, lambda fact: self.on_fact(fact), ports.wall)
+        self._staleness = Staleness()
+        self._writer = ports.writer
+        self._links = ports.links
+        self._snapshots = snapshots
+        self._submitted = 0
+        """Sequence number of the newest write that was handed to the writer."""
+        self._persisted = 0
+        self._after_persist: deque[tuple[int, list[RaftMessage]]] = deque()
+        """Messages that wait for a write, by its sequence number, in ascending order."""
+        self._installing: SnapshotMeta | None = None
+        self.refill = Refill(raft.replica, ports.links, snapshots, ports.writer)
+        self._compacting = False
+        self._replay = Replay(raft.replica, ports.writer)
+        self._lost: set[ServerId] = set()
+        """Peers to whom a message was dropped since the last call of `look_at_links`."""
+        self._unreachable: frozenset[ServerId] = frozenset()
+        self._log_full = False
+        self._space = StateSpace(self._meet_full_disk)
+        self._faults = Faults("server", lambda facts: self.on_fact(Fact("request failed", {**facts})))
+        self.committed: Index = 0
+        """Index up to which entries may be applied."""
+        self.next_deadline = 0.0
+        self.holding = False
+        """Whether applying is paused. Nothing is written to the state's file meanwhile."""
+        self.state_file = ""
+        self.on_reads: Callable[[list[ReadReady]], None] = lambda ready: None
+        self.on_configuration: Callable[[], None] = lambda: None
+        self.on_leadership: Callable[[], None] = lambda: None
+        self.on_progress: Callable[[], None] = lambda: None
+        """Called regularly while one entry takes seconds to apply. It must not use this node."""
+        self.on_fact = ports.on_fact
+        self.on_machine: Callable[[], None] = lambda: None
+        """Called after the state was replaced by a snapshot, or lost."""
+
+    # --- starting -----------------------------------------------------------------------------------------------------
+
+    def start(self, me: ServerId, boot: int, recovered: Recovered, now: float) -> None:
+        """Start the core with what the storage has recovered. Raises: DamagedError if the log and
+        the state contradict each other and no other server can help."""
+        machine, base = self.machine, recovered.base
+        self.state_file = base.state_file
+        self.refill.lost = machine.applied < base.index
+        if self.refill.lost and not others_of(recovered.newest_configuration, me):
+            raise DamagedError(
+                f"the state file {base.state_file} holds entries up to {machine.applied}, but the log begins behind"
+                f" {base.index}: {RESTORE}"
+            )
+        if machine.applied > max(recovered.tail.last, recovered.promised):
+            raise DamagedError(
+                f"the state file {base.state_file} holds entries up to {machine.applied}, but the log ends at"
+                f" {recovered.tail.last}: {RESTORE}"
+            )
+        self.committed = max(machine.applied, base.index)
+        self._step(
+            events.Restarted(
+                me=me,
+                boot=boot,
+                hard_state=recovered.hard_state,
+                base=base,
+                tail=recovered.tail,
+                tail_previous_term=recovered.tail_previous_term,
+                earlier_runs=recovered.earlier_runs,
+                configurations=recovered.configurations,
+                applied=self.committed,
+                promised=(recovered.promised_term, recovered.promised),
+            ),
+            now,
+        )
+        if self.refill.lost:
+            self._tell_lost("it lies below the beginning of the log", now)
+
+    # --- what happens ---------------------------------------------------------------------------------------------------
+
+    def receive(self, message: RaftMessage, now: float) -> None:
+        """Handle a message. The caller must have authenticated its sender."""
+        self.clocks.heard(message)
+        self._step(events.Received(message), now)
+        if isinstance(message, InstallSnapshot) and self.refill.helps(message.snapshot):
+            self._snapshots.expect(message.sender, message.session, message.term, message.snapshot, now)
+
+    def tick(self, now: float) -> None:
+        """Handle the passing of time. To be called when `next_deadline` is reached."""
+        since = self._writer.pending_since
+        stalled = since is not None and now - since > self.raft.replica.election_timeout / 2 and not self._log_full
+        self._step(events.Ticked(disk_stalled=stalled, leader_gone=self.leader_gone()), now)
+        self._hand_over_if_full(now)
+
+    def leader_gone(self) -> bool:
+        """Return whether the leader can't be reached: its process has probably ended."""
+        replica = self.raft.replica
+        return replica.leader not in (None, replica.me) and not self._links.reaches(replica.leader)
+
+    def _hand_over_if_full(self, now: float) -> None:
+        """Hand leadership over if this disk is full and another server has space. Otherwise this
+        one goes on leading and answers reads."""
+        if self.disk_full and (target := successor(self.raft.replica, now)):
+            self.transfer(target, now)
+
+    def completed(self, completion: Completion, now: float) -> None:
+        """Handle a finished job of the log writer."""
+        if isinstance(completion, WritesDone | LogCompacted | BaseInstalled):
+            self._log_full = False  # a finished write shows that there is space again
+        match completion:
+            case WritesDone(sequence=sequence, seconds=seconds):
+                self.observed.fsync_seconds = seconds
+                if (seconds >= SLOW_WRITE_SECONDS or self.observed.slow_writes) and (
+                    fact := self.observed.written(seconds)
+                ):
+                    self.on_fact(fact)
+                self._persisted = sequence
+                self._step(events.Persisted(sequence), now)
+                if self._after_persist:
+                    self._release()
+            case LogRead(peer=peer) if peer == self.raft.replica.me:
+                self._replay.arrived(completion.slice)
+            case LogRead(peer=peer, session=session, previous_term=previous_term, slice=piece):
+                self._step(events.EntriesRead(peer, session, previous_term, piece), now)
+            case LogCompacted(base=base) if self.refill.adopting is None:
+                self._compacting = False
+                self.observed.compactions += 1
+                self._step(events.Compacted(base), now)
+            case LogCompacted(base=base) | BaseInstalled(base=base):
+                self._snapshots.open(base.state_file, partial(self._change_over, base.state_file), self._meet_full_disk)
+            case DiskFull(error=error):
+                self._log_full = True
+                self._meet_full_disk(error)
+            case WriterFailed(error=error):
+                raise error
+
+    def _meet_full_disk(self, error: DiskFullError) -> None:
+        self.reserve.give_up()
+        self.on_fact(Fact("disk full", {"error": str(error)}))
+
+    def propose(self, entries: list[bytes], now: float) -> ProposalAnswer:
+        """Propose commands of clients, and return the core's answer. While `lacks_space` is true,
+        only commands that free space may be proposed."""
+        if self._log_full:
+            return Refusal.NO_SPACE
+        answer = self._step(events.Proposed(entries), now).proposal
+        if answer is None:
+            raise InvariantError("the core did not answer a proposal")
+        return answer
+
+    def read(self, read: int, now: float) -> None:
+        """Ask for a read index. `on_reads` is called with it, possibly before this method returns."""
+        self._step(events.ReadRequested(read), now)
+
+    def found(self, event: events.Founded, now: float) -> ProposalAnswer:
+        """Found a new cluster by writing its entry 1."""
+        return self._step(event, now).change or Refusal.HAS_LOG
+
+    def change(self, event: events.ChangeRequested, now: float) -> ProposalAnswer:
+        return self._step(event, now).change or Refusal.NOT_LEADER
+
+    def transfer(self, target: ServerId | None, now: float) -> ServerId | Refusal:
+        return self._step(events.TransferRequested(target), now).transfer or Refusal.NOT_LEADER
+
+    def snapshot_sent(self, event: events.SnapshotSent | events.SnapshotFailed, now: float) -> None:
+        self.observed.snapshots_sent += isinstance(event, events.SnapshotSent)
+        self._step(event, now)
+
+    def snapshot_received(self, event: events.SnapshotReceived, now: float) -> None:
+        if self.refill.helps(event.snapshot) and not self._compacting:
+            self.refill.adopt(event.snapshot)
+        elif self.refill.adopting is None:
+            self._step(event, now)
+
+    def look_at_links(self, connected: frozenset[ServerId], now: float) -> None:
+        """Tell the core which peers have lost a message, and which can be reached again."""
+        lost, self._lost = self._lost, set()
+        for peer in sorted(self._unreachable & connected):
+            self._step(events.PeerConnected(peer), now)
+        for peer in sorted(lost - connected):
+            self._step(events.PeerUnreachable(peer), now)
+        self._unreachable = (self._unreachable | lost) - connected
+
+    def answerable(self, error: Exception) -> RequestError:
+        """Return the error to send to a client whose request has raised this exception. Raises: the
+        same exception, if the process must end because of it."""
+        if isinstance(error, RequestError):
+            return error
+        if isinstance(error, CoorddError):
+            raise error
+        self.observed.requests_failed += 1
+        return self._faults.answer(error)
+
+    # --- applying -----------------------------------------------------------------------------------------------------
+
+    @property
+    def behind(self) -> bool:
+        """Return whether there are entries that can be applied now."""
+        return (
+            self.machine.applied < self.committed
+            and not self.holding
+            and not self._space.pausing
+            and self.has_state
+            and not self._replay.waiting
+        )
+
+    def apply_some(self, max_entries: int, now: float) -> AppliedBatch | None:
+        """Apply committed entries during a time slice, at most `max_entries`. Returns None if there
+        were none to apply."""
+        if self._space.pausing:
+            self._space.look(now)
+        if not self.behind:
+            return None
+        first = self.machine.applied + 1
+        piece = self._replay.entries(first, min(self.committed, first + max_entries - 1))
+        if piece is None:
+            return None
+        entries = list(zip(piece.terms(), piece.entries, strict=True))
+        some: Iterable[tuple[Term, bytes]] = entries
+        if len(entries) > 1:
+            some = until(begin_slice(self._clock), self.machine.read_ahead(first, entries))
+        self.machine.on_progress = self.on_progress
+        try:
+            # Held changes are written to the disk together later. While the disk is full, nothing
+            # is held, so that little space is needed at a time.
+            applied = self.machine.apply(first, some, held=not self.disk_full)
+        except DiskFullError as error:
+            self._space.refused(error, now)
+            return None
+        if self.machine.fault is not None:
+            self.answerable(self.machine.fault)
+            self.machine.fault = None
+        if not self.machine.held:  # held changes are not written yet, so they prove nothing
+            self._space.found()
+        self.raft.applied(self.machine.applied)
+        self._staleness.note(self.machine.applied, *self.raft.vouched(now))
+        return AppliedBatch(applied, entries[: len(applied)])
+
+    def commit_state(self, now: float) -> bool:
+        """Commit the results of applied entries, so that other connections can read them. Returns
+        False if there is no space at the moment."""
+        if self.holding:
+            return not self.machine.held
+        return self._space.commit(self.machine, now, behind=self.machine.applied < self.committed)
+
+    def renew_reserve(self, now: float) -> None:
+        """Fill up the reserve of disk space again. Writes that wait for space come first."""
+        if not self._log_full and not self._space.lacking:
+            self.reserve.renew(now)
+        self.observed.disk_lacks_bytes = self.reserve.lacks if self.disk_full else 0
+
+    # --- compaction ---------------------------------------------------------------------------------------------------
+
+    def compact(self, up_to: Index, now: float) -> bool:
+        """Drop log entries up to this index, or to a lower one that the core chooses. The state
+        must hold them durably. Returns False if no compaction is running afterwards: the caller has
+        to ask again."""
+        if self._compacting:
+            return False
+        index = self._step(events.CompactionAsked(up_to), now).compact
+        if index:
+            at, configuration = self.raft.replica.configuration_at(index)
+            term = self.raft.replica.log.term(index)
+            if configuration is not None and term is not None:
+                base = Base(index, term, 0, configuration, at, self.state_file)
+                self._compacting = True
+                self._writer.submit(CompactLog(base))
+        return self._compacting
+
+    def _change_over(self, state_file: str, machine: Machine) -> None:
+        """Replace the state with that of an installed snapshot, named in the log."""
+        now = self._clock()
+        snapshot = self._installing or self.refill.adopting
+        invariant(snapshot is not None, "a snapshot was installed that nobody asked for", state_file=state_file)
+        if snapshot is None:
+            return
+        if snapshot.index < self.machine.applied:
+            # The log had lost its end, so the state goes back to an older index.
+            self._staleness = Staleness()
+        self.machine.close()
+        self.machine = machine
+        invariant(self.machine.applied == snapshot.index, "snapshot and state differ", applied=self.machine.applied)
+        self.state_file = state_file
+        self._replay.forget()
+        self._space.found()
+        replaced, self._installing = self._installing is not None, None
+        self.committed = snapshot.index  # the step below raises it if the log has later committed entries
+        self.observed.snapshots_installed += 1
+        self.refill.done()
+        self._step(events.SnapshotInstalled(snapshot) if replaced else events.StateRestored(snapshot.index), now)
+        self.on_machine()
+
+    # --- a state that is lost -----------------------------------------------------------------------------------------
+
+    def lose_state(self, reason: str, now: float) -> None:
+        """Stop using a damaged state, keep it as evidence, and ask the leader for another one.
+        Raises: DamagedError if there is no other server."""
+        if not self.has_state:
+            return
+        if not others_of(self.configuration, self.raft.replica.me):
+            raise DamagedError(f"the state file {self.state_file} is damaged ({reason}): restore a backup of it")
+        self.machine.close()
+        self._snapshots.set_aside(self.state_file)
+        self.machine = Machine.open(":memory:")  # an empty one, from which nothing is answered
+        self.refill.lost = True
+        self._staleness = Staleness()
+        self._tell_lost(reason, now)
+        self.on_machine()
+
+    def _tell_lost(self, reason: str, now: float) -> None:
+        self.observed.states_lost += 1
+        self.on_fact(Fact("state lost", {"reason": reason, "base": self.raft.replica.log.base_index}))
+        self._step(events.StateLost(), now)
+
+    # --- what must be done --------------------------------------------------------------------------------------------
+
+    def _step(self, event: events.Event, now: float) -> Output:
+        """Pass an event to the core, and do what its output asks for."""
+        try:
+            out = self.raft.step(event, now)
+            self._do(out, now)
+        except CoorddError:
+            raise
+        except Exception as error:
+            # The core may have stopped in the middle of a change, so it can't be used any further.
+            raise InvariantError(f"a step of the core failed: {error!r}") from error
+        return out
+
+    def _do(self, out: Output, now: float) -> None:
+        """Do what an output of the core asks for, in the prescribed order."""
+        if out.write is not None:
+            self._submitted = out.write.sequence
+            self._writer.submit(out.write)
+        if out.install_snapshot is not None:
+            self._install(out.install_snapshot)
+        if out.messages_now:
+            self._send(out.messages_now)
+        if out.messages_after_persist:
+            self._hold(out.messages_after_persist)
+            self._release()
+        if out.committed:
+            self.committed = max(self.committed, out.committed)
+        self.next_deadline = out.next_deadline
+        for request in out.read_entries:
+            self._writer.submit(ReadLog(request.peer, request.session, request.first, request.max_bytes))
+        for peer in out.stop_snapshot:
+            self._snapshots.stop(peer)
+        for order in out.send_snapshot:
+            self._snapshots.send(order, now)
+        if out.expect_snapshot is not None:
+            self._snapshots.expect(*out.expect_snapshot, now)
+        if out.reads_ready:
+            self.on_reads(out.reads_ready)
+        for fact in out.facts:
+            self.observed.count(fact)
+            self.on_fact(fact)
+        if out.configuration_changed:
+            self.clocks.keep_only([member.id for member in self.members])
+            self.on_configuration()
+        if out.leadership_changed:
+            self.on_leadership()
+
+    def _install(self, snapshot: SnapshotMeta) -> None:
+        """Begin to replace log and state. Nothing is applied until `_change_over`."""
+        self._installing = snapshot
+        state_file = self._snapshots.adopt(snapshot)
+        configuration, at = snapshot.configuration, snapshot.configuration_index
+        base = Base(snapshot.index, snapshot.term, snapshot.chain, configuration, at, state_file)
+        self._writer.submit(InstallBase(base))
+
+    def _hold(self, messages: list[RaftMessage]) -> None:
+        """Hold messages back until the newest write is durable. Equal ones are kept only once,
+        since a leader repeats its requests to a server whose disk hangs."""
+        if self._after_persist and self._after_persist[-1][0] == self._submitted:
+            waiting = self._after_persist[-1][1]
+            waiting += [message for message in messages if message not in waiting]
+        else:
+            self._after_persist.append((self._submitted, messages))
+
+    def _release(self) -> None:
+        """Send the messages whose writes are durable, but none of an older term (rule 97)."""
+        term = self.raft.replica.term
+        while self._after_persist and self._after_persist[0][0] <= self._persisted:
+            self._send(self._after_persist.popleft()[1], term)
+
+    def _send(self, messages: list[RaftMessage], least_term: Term = 0) -> None:
+        for message in messages:
+            if message.term < least_term:
+                continue
+            if isinstance(message, HeartbeatResponse) and self.disk_full:
+                message = without_space(message)
+            if not self._links.send(self.clocks.stamped(message)):
+                self.observed.dropped += 1
+                self._lost.add(message.receiver)
+
+    # --- what others read off -----------------------------------------------------------------------------------------
+
+    @property
+    def disk_full(self) -> bool:
+        """Return whether this server lacks disk space, for its reserve too. Only writes that free
+        space are accepted then."""
+        return self._log_full or self._space.lacking or not self.reserve.whole
+
+    def lacks_space(self) -> bool:
+        """Return whether new writes might find no space, on this server or on a majority."""
+        return self.disk_full or not quorum_has_space(self.raft.replica)

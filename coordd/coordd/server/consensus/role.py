@@ -1,0 +1,89 @@
+"""What a server can do at the moment: lead, or answer from its state."""
+
+from collections.abc import Callable
+
+from coordd.raft.core import Raft
+from coordd.server.snapshots.resync import Refill
+from coordd.state.machine import Machine
+from coordd.types import Configuration, Index, Member, SnapshotMeta
+
+
+class Staleness:
+    """The age of one server's state, in monotonic seconds (rule 63). The core knows a commit index,
+    and a time at which no higher one existed (`Raft.vouched`). Once the state has applied that
+    index, it is as young as that time. So a state that always lags a little under load still has a
+    known age."""
+
+    def __init__(self) -> None:
+        self._current_at: float | None = None
+        self._mark: tuple[Index, float] | None = None
+        """A commit index and a time at which a state with that index is complete."""
+
+    def note(self, applied: Index, commit: Index, at: float) -> None:
+        """Note the applied index, and that no entry above `commit` was committed before `at`. To be
+        called after entries were applied, and before `age`."""
+        if self._mark is not None and applied >= self._mark[0]:
+            self._current_at, self._mark = self._mark[1], None
+        if self._mark is None and at > float("-inf"):
+            if applied >= commit:
+                self._current_at = at if self._current_at is None else max(at, self._current_at)
+            else:
+                self._mark = (commit, at)
+
+    def age(self, now: float) -> float | None:
+        """Return the seconds since the state was last known to be complete, or None."""
+        return None if self._current_at is None else max(0.0, now - self._current_at)
+
+
+class Role:
+    """The part of `Node` that tells its present role and the condition of its state."""
+
+    raft: Raft
+    machine: Machine
+    refill: Refill
+    _staleness: Staleness
+    _clock: Callable[[], float]
+    _installing: SnapshotMeta | None
+
+    @property
+    def leading(self) -> bool:
+        return self.raft.replica.leading is not None
+
+    @property
+    def ready(self) -> bool:
+        """Return whether this server leads and has applied the first entry of its term, and so
+        every write that was ever acknowledged."""
+        leading = self.raft.replica.leading
+        return leading is not None and self.machine.applied >= leading.term_start
+
+    @property
+    def configuration(self) -> Configuration | None:
+        return self.raft.replica.configuration
+
+    @property
+    def members(self) -> tuple[Member, ...]:
+        """Return the members of the cluster, or () before it is founded."""
+        return self.configuration.members if self.configuration is not None else ()
+
+    @property
+    def has_state(self) -> bool:
+        """Return whether there is a state that is neither damaged nor being replaced."""
+        return self._installing is None and not self.refill.lost
+
+    @property
+    def taking_state(self) -> bool:
+        """Return whether a received snapshot is about to become the state."""
+        return self._installing is not None or self.refill.adopting is not None
+
+    def lease_still_valid(self) -> bool:
+        """Return whether the leader's lease is valid now. Ask after a value was read, because
+        reading took time (rule 60)."""
+        return self.raft.lease_valid(self._clock())
+
+    def age(self, now: float) -> float | None:
+        """Return for how many seconds the state may have lacked committed entries, or None if that
+        is unknown (rule 63)."""
+        if self.refill.lost:
+            return None
+        self._staleness.note(self.machine.applied, *self.raft.vouched(now))
+        return self._staleness.age(now)

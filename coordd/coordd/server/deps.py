@@ -1,0 +1,88 @@
+"""The surroundings of a server. The daemon has real ones, the simulator and the tests others."""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+from coordd.messages.peer import Hello
+from coordd.processes.log_output import Log
+from coordd.raft.core import Raft
+from coordd.raft.output import Fact
+from coordd.resolver.hosts import Resolver
+from coordd.server.peers.links import PeerLinks
+from coordd.server.peers.roster import Roster
+from coordd.server.rpc.delegated_acl import ToldRights
+from coordd.server.rpc.replies import Answers
+from coordd.server.runtime.child_process import Process
+from coordd.server.runtime.metrics import Observed, log_event
+from coordd.server.runtime.small_writes import SmallWrites
+from coordd.server.runtime.worker_thread import Helper
+from coordd.server.settings import ServerSettings
+from coordd.state.machine import Applied, Machine
+from coordd.storage.reserve import Reserve
+from coordd.storage.snapshot_store import SnapshotStore
+from coordd.transport.clients import ClientSocket
+from coordd.transport.pipe import Pipe
+from coordd.types import ServerId, Term
+
+
+@dataclass(frozen=True, kw_only=True)
+class Ports:
+    """What a server needs from outside, such as connections, files, threads and clocks."""
+
+    settings: ServerSettings
+    hello: Hello
+    """The introduction that this server sends to other servers. Its `sender` is this server's ID."""
+    raft: Raft
+    writer: SmallWrites
+    links: PeerLinks
+    roster: Roster
+    resolver: Resolver
+    requests: ClientSocket
+    answers: Answers
+    files: SnapshotStore
+    reserve: Reserve
+    helper: Helper
+    flusher: Helper
+    """A second thread, for short work: `helper` may be busy with whole files."""
+    observed: Observed
+    log: Log
+    clock: Callable[[], float]
+    """Monotonic seconds."""
+    wall: Callable[[], float]
+    """Seconds of the Unix epoch."""
+    open_state: Callable[[str], Machine]
+    start_gateway: Callable[[], tuple[Pipe, Process]]
+    """Starts the gateway to other datacenters. Raises: OSError, TransportError."""
+    watch: Callable[[Any, bool], None]
+    """Called with a thing that can be polled when the loop must watch it, and before it is closed."""
+    told_rights: ToldRights | None = None
+    """In a group, what its tokens may do."""
+    on_fact: Callable[[Fact], None] = lambda fact: None
+    """Called with each event in the life of the server."""
+    figures: Callable[[], dict[str, str | int | float | bool]] = dict
+    """Returns further values for `coordctl info`."""
+    snapshot_idle_seconds: float = 30.0
+    """Time without progress after which a transfer is given up."""
+    snapshot_keep_seconds: float = 60.0
+    """How long a copy of the state is kept that no follower needs."""
+
+    @property
+    def me(self) -> ServerId:
+        return self.hello.sender
+
+    def report(self, event: str, text: str) -> None:
+        log_event(self.log, event, detail=text)
+
+
+class AppliedBatch:
+    """The results of entries that were applied together, and the term of each."""
+
+    __slots__ = ("applied", "size", "terms")
+
+    def __init__(self, applied: list[Applied], entries: list[tuple[Term, bytes]]) -> None:
+        self.applied = applied
+        terms, contents = zip(*entries, strict=True)
+        self.terms: list[Term] = list(terms)
+        self.size = sum(map(len, contents))
+        """Size of the entries in bytes."""

@@ -1,0 +1,58 @@
+"""What the leader of a group does because of the first cluster."""
+
+from collections.abc import Callable
+from contextlib import suppress
+
+from coordd.errors import RequestError
+from coordd.messages.command import Command
+from coordd.messages.datacenter import ServerElsewhere
+from coordd.messages.groups import BelongTo
+from coordd.messages.keyspace import SetHistory
+from coordd.messages.levels import level_of
+from coordd.server.consensus.node import Node
+from coordd.server.groups.settings import GroupSettings
+from coordd.server.rpc.delegated_acl import ToldRights
+from coordd.server.rpc.replies import Waiter
+
+_PAUSE_SECONDS = 1.0
+_PROPOSAL_SECONDS = 10.0
+_HAND_OVER_SECONDS = 10.0
+"""Pause between two attempts to hand over. The others may know no more."""
+
+
+class Belonging:
+    """Proposes `BelongTo` until the state has it. Later the gateway keeps the servers up to date."""
+
+    def __init__(
+        self,
+        node: Node,
+        settings: GroupSettings,
+        propose: Callable[[Command, Waiter, float], None],
+        told: ToldRights,
+    ) -> None:
+        first = settings.first_cluster
+        servers = tuple(ServerElsewhere(one.address, one.public_key) for one in first.servers)
+        self._command = BelongTo(first.name, first.cluster_id, servers, settings.cluster_name, first.token)
+        self._node = node
+        self._propose = propose
+        self._look_at = self._hand_over_at = 0.0
+        self._told = told
+
+    def tick(self, now: float) -> None:
+        """Look once a second, if this server leads."""
+        if now < self._look_at or not self._node.ready:
+            return
+        self._look_at = now + _PAUSE_SECONDS
+        if self._told.is_silent and now >= self._hand_over_at:
+            self._hand_over_at = now + _HAND_OVER_SECONDS
+            self._node.transfer(None, now)
+            return
+        command, machine = self._command, self._node.machine
+        if machine.feature_level < level_of(command):
+            return
+        known = {(row.name, row.cluster_id, row.token) for row, _ in machine.datacenters()}
+        if (command.name, command.cluster_id, command.token) not in known:
+            waiter = Waiter(b"", 0, now + _PROPOSAL_SECONDS, then=lambda body: None)
+            with suppress(RequestError):  # the next look tries again
+                self._propose(SetHistory(first_use=True), waiter, now)  # keys can be copied from here only with it
+                self._propose(command, waiter, now)

@@ -1,0 +1,363 @@
+"""Runs this server's part of each group: a whole server of another cluster, as a child process.
+
+    DATA/groups/metrics-812/       the group metrics, which entry 812 has added
+        server.toml                its settings, made from those of this server
+        server.key, secret
+        data/                      what `data_dir` is for other servers
+
+The children of all servers find each other by the group's secret, and found a cluster as servers do
+that share one. The group's leader admits those of servers that are added later. A child asks this
+server what tokens may do (`rpc/delegated_acl.py`), and ends with it.
+
+The folder of a removed group is deleted once the state here is known to have been complete without
+that group. A state that lags, or was lost, deletes nothing.
+"""
+
+import shutil
+from collections.abc import Callable, Collection
+from dataclasses import asdict
+from functools import partial
+from hashlib import sha256
+from pathlib import Path
+from typing import Any, NamedTuple, Protocol, TypeAlias
+
+from coordd.messages.client import Reply, ReplyBody, Request
+from coordd.messages.codec import decode_request, encode_reply
+from coordd.processes.children import how_ended, toml_lines
+from coordd.processes.file_access import exists, is_file
+from coordd.resolver.hosts import means_all
+from coordd.server.consensus.node import Node
+from coordd.server.deps import Ports
+from coordd.server.groups.settings import FOLDER
+from coordd.server.runtime.child_process import LONGEST_PAUSE_SECONDS, Process, Restarts, start_child
+from coordd.server.runtime.worker_thread import Helper
+from coordd.server.settings import ServerSettings
+from coordd.settings.config import describe
+from coordd.state.groups import address_of
+from coordd.state.schema import GroupRow
+from coordd.storage.files import prepare_folder, write_durably
+from coordd.transport.pipe import Pipe
+from coordd.transport.security import KeyPair, key_file_text
+from coordd.types import Member
+
+_LEADS, _FOLLOWS = 200, 100
+"""The priorities of the server that should lead a group, and of the others."""
+_END_SECONDS = 10.0
+"""How long a child may take to end. It ends by itself after five seconds."""
+
+
+class Plan(NamedTuple):
+    """How this server's part of a group is to run."""
+
+    group: GroupRow
+    members: tuple[Member, ...]
+    """The voters of the first cluster."""
+    cluster_id: str
+    """The id of the first cluster."""
+    founded: bool
+    """Whether the group was reached already. It is not founded a second time then."""
+
+    @property
+    def folder(self) -> str:
+        """Return the name of the group's folder. A group that is added again gets another one."""
+        return f"{self.group.name}-{self.group.create_index}"
+
+    @property
+    def meeting_places(self) -> list[str]:
+        """Return `join`, which must be the same for all who found the group."""
+        number = self.group.number
+        places = ((one.name, meeting_address(one.raft_address, one.client_address, number)) for one in self.members)
+        return [f"{name}={address}" for name, address in sorted(places)]
+
+
+def meeting_address(raft_address: str, client_address: str, number: int) -> str:
+    """Return where a group's server meets the others: at the next free port."""
+    raft, client = (address_of(one, number) for one in (raft_address, client_address))
+    host, _, taken = raft.rpartition(":")
+    port = int(client.rpartition(":")[2]) + 1
+    return f"{host}:{port + (port == int(taken))}"
+
+
+def settings_of(plan: Plan, own: ServerSettings) -> dict[str, Any]:
+    """Return the settings of a group's server. `own` are those of the server beside it."""
+    group = plan.group
+    places = {
+        "raft_address": address_of(own.raft_address, group.number),
+        "client_address": address_of(own.client_address, group.number),
+        "meeting_address": meeting_address(own.raft_address, own.client_address, group.number),
+    }
+    for key, address in (("raft_advertise", own.raft_advertised), ("client_advertise", own.client_advertised)):
+        if not means_all(address):
+            places[key] = address_of(address, group.number)
+    raft = _table(own.raft)
+    if group.leader:  # else the group is led where this cluster would rather be led
+        raft["priority"] = _LEADS if group.leader == own.name else _FOLLOWS
+    return {
+        "name": own.name,
+        "cluster_name": group.name,
+        "data_dir": "data",
+        "key_file": "server.key",
+        "secret_file": "secret",
+        **places,
+        "join": plan.meeting_places,
+        "expect": 0 if plan.founded else len(plan.members),
+        "admit": True,
+        "zone": own.zone,
+        "log_format": own.log_format,
+        "log_level": own.log_level,
+        "raft": raft,
+        "storage": _table(own.storage),
+        "clients": _table(own.clients),
+        "limits": _table(own.limits),
+        "audit": _audit(own, group.name),
+        "first_cluster": {
+            "name": group.known_as,
+            "cluster_id": plan.cluster_id,
+            "token": group.secret,
+            "servers": [{"address": one.client_address, "public_key": one.public_key} for one in plan.members],
+        },
+    }
+
+
+def _table(settings: Any) -> dict[str, Any]:
+    """Return a table of settings as a file has it. What this server has reduced below the least
+    value for a file, the child reduces by itself."""
+    least = {row.key: row.setting.least for row in describe(type(settings)) if row.setting.least is not None}
+    return {
+        key: max(value, least[key]) if key in least else value
+        for key, value in asdict(settings).items()
+        if value is not None
+    }
+
+
+def _audit(own: ServerSettings, group: str) -> dict[str, Any]:
+    """Return the settings of the group's audit log, which is a file beside that of this server."""
+    file = own.audit.file
+    if file is not None and (is_file(file) or not exists(file)):
+        file = file.with_name(f"{file.stem}-{group}{file.suffix}")
+    return _table(own.audit) | ({"file": file} if file is not None else {})
+
+
+class Child(NamedTuple):
+    """A running server of a group. It ends when `pipe` is closed."""
+
+    pipe: Pipe
+    process: Process
+
+
+def start_server(folder: Path, plan: Plan, own: ServerSettings, pair: KeyPair) -> Child:
+    """Write the files of a group's server, and start it. Raises: StorageError, OSError."""
+    prepare_folder(folder.parent)
+    prepare_folder(folder)
+    if not exists(folder / "server.key"):
+        write_durably(folder / "server.key", key_file_text(pair).encode())
+    write_durably(folder / "secret", sha256(f"coordd group {plan.group.secret}".encode()).hexdigest().encode())
+    write_durably(folder / "server.toml", "\n".join(toml_lines(settings_of(plan, own))).encode())
+    end, process = start_child("coordd.server.group_main", "--config", str(folder / "server.toml"))
+    return Child(Pipe(end), process)
+
+
+def _reply(pipe: Pipe, number: int, body: ReplyBody) -> None:
+    pipe.send(encode_reply(Reply(number, body)))
+
+
+Watch: TypeAlias = Callable[[Pipe, bool], None]
+
+
+class Start(Protocol):
+    def __call__(self, folder: Path, plan: Plan) -> Child: ...
+
+
+class _Server:
+    """This server's part of one group."""
+
+    def __init__(self, plan: Plan, watch: Watch) -> None:
+        self.plan = plan
+        self._watch = watch
+        self.child: Child | None = None
+        self.starting = False
+        self.restarts = Restarts()
+        self.started_at = 0.0
+        self.kill_at: float | None = None
+        """When the child is killed, if it was told to end."""
+
+    @property
+    def runs(self) -> bool:
+        return self.starting or (self.child is not None and self.child.process.poll() is None)
+
+    def agrees(self, plan: Plan) -> bool:
+        """Return whether this plan names the same founders."""
+        return plan.founded or plan.meeting_places == self.plan.meeting_places
+
+    def end(self, now: float) -> None:
+        """Tell the child to hand leadership over and to end."""
+        if self.child is not None and self.kill_at is None:
+            self.let_go(self.child)
+            self.kill_at = now + _END_SECONDS
+
+    def let_go(self, child: Child) -> None:
+        self._watch(child.pipe, False)
+        child.pipe.close()
+
+
+class Groups:
+    """The part of all groups on this server. The loop's thread owns it."""
+
+    def __init__(
+        self,
+        node: Node,
+        ports: Ports,
+        *,
+        wake: Callable[[], None],
+        start: Start,
+        tell_rights: Callable[[Request, Callable[[ReplyBody], None], float], None],
+    ) -> None:
+        """Create it without a process.
+
+        - `wake` makes the loop call `turn`.
+        - `tell_rights` answers the request of a group's server (`Api`).
+        """
+        self._node = node
+        self._folder = folder = ports.settings.data_dir / FOLDER
+        self._links = ports.links
+        self._log = ports.log
+        self._start = start
+        self._watch = ports.watch
+        self._tell_rights = tell_rights
+        self._helper = Helper("groups", wake)
+        self.servers: dict[str, _Server] = {}
+        """By folder. Empty in a cluster without groups."""
+        self._missed: dict[str, float] = {}
+        """Since when the state lacks the group of a folder."""
+        self._left: set[str] = {one.name for one in folder.iterdir()} if exists(folder) else set()
+        """Folders that an earlier process has left."""
+        self._followed: tuple[object, ...] = ()
+        """What the servers follow from, as of the last look."""
+        self._stopping = False
+
+    def turn(self) -> None:
+        """Take in what the thread has done."""
+        self._helper.turn()
+
+    def take_in(self, ready: Collection[object], now: float) -> None:
+        """Answer the groups' servers whose pipes are among what is `ready`."""
+        for server in self.servers.values():
+            if server.child is None or (pipe := server.child.pipe) not in ready:
+                continue
+            for frame in pipe.receive():
+                request = decode_request(frame)
+                self._tell_rights(request, partial(_reply, pipe, request.id), now)
+            if pipe.ended:
+                self._watch(pipe, False)
+
+    def tick(self, now: float) -> None:
+        """Follow the state, and look after the children. To be called about ten times a second."""
+        machine = self._node.machine
+        if not (machine.has_groups or self.servers or self._left) or self._stopping:
+            return
+        if self._node.has_state:
+            self._follow(now)
+        for folder, server in self.servers.items():
+            if server.child is not None and server.child.pipe.unsent:
+                server.child.pipe.flush()
+            self._look_after(folder, server, now)
+
+    def stop(self, now: float) -> None:
+        """Tell all children to end, because this server does."""
+        self._stopping = True
+        for server in self.servers.values():
+            server.end(now)
+
+    @property
+    def ended(self) -> bool:
+        """Return whether no child runs."""
+        return not any(server.runs for server in self.servers.values())
+
+    def close(self) -> None:
+        """Kill the children that still run."""
+        self._stopping = True
+        self._helper.close()
+        for server in self.servers.values():
+            if server.child is not None:
+                server.let_go(server.child)
+                server.child.process.kill()
+                server.child.process.poll()
+
+    def _follow(self, now: float) -> None:
+        machine, configuration = self._node.machine, self._node.configuration
+        changed = machine.topic_index((("groups",), ("datacenters",))), configuration
+        if self._followed == changed and not (self._missed or self._left):
+            return
+        self._followed = changed
+        voters = tuple(member for member in configuration.members if member.voter) if configuration is not None else ()
+        known = {row.name: row.cluster_id for row, _ in machine.datacenters()}
+        plans = [Plan(row, voters, self._links.cluster_id, bool(known.get(row.name))) for row in machine.groups()]
+        for plan in plans if voters else ():
+            self._missed.pop(plan.folder, None)
+            self._left.discard(plan.folder)
+            server = self.servers.setdefault(plan.folder, _Server(plan, self._watch))
+            if not server.agrees(plan):
+                server.end(now)
+            server.plan = plan
+        wanted = {plan.folder for plan in plans}
+        for folder in (self.servers.keys() | self._left) - wanted:
+            self._remove(folder, now)
+
+    def _remove(self, folder: str, now: float) -> None:
+        """End and delete what belongs to no group, once that is certain."""
+        missed, age = self._missed.setdefault(folder, now), self._node.age(now)
+        if age is None or now - age < missed:
+            return
+        server = self.servers.get(folder)
+        if server is not None and server.runs:
+            server.end(now)
+            return
+        self.servers.pop(folder, None)
+        self._left.discard(folder)
+        del self._missed[folder]
+        self._log.info("group removed", folder=folder)
+        self._helper.run(partial(shutil.rmtree, self._folder / folder), lambda done: None, self._not_deleted)
+
+    def _not_deleted(self, error: Exception) -> None:
+        self._log.warning("the folder of a removed group can't be deleted", reason=str(error))
+
+    def _look_after(self, folder: str, server: _Server, now: float) -> None:
+        if server.starting:
+            return
+        if server.child is None:
+            if folder not in self._missed and server.restarts.are_due(now):
+                self._begin(folder, server, now)
+            return
+        status = server.child.process.poll()
+        if status is None:
+            if server.kill_at is not None and now >= server.kill_at:
+                server.child.process.kill()
+            elif now - server.started_at >= LONGEST_PAUSE_SECONDS:
+                server.restarts.reset()
+            return
+        server.let_go(server.child)
+        if server.kill_at is None:
+            self._lost(server, f"it has ended with {how_ended(status)}", now)
+        server.child = server.kill_at = None
+
+    def _begin(self, folder: str, server: _Server, now: float) -> None:
+        plan = server.plan
+
+        def started(child: Child) -> None:
+            server.starting, server.child, server.started_at = False, child, now
+            self._watch(child.pipe, True)
+            if self._stopping or not (server.plan.founded or server.agrees(plan)):  # it has changed meanwhile
+                server.end(now)
+
+        def failed(error: Exception) -> None:
+            server.starting = False
+            self._lost(server, f"it can't be started: {error}", now)
+
+        server.starting = True
+        self._helper.run(partial(self._start, self._folder / folder, plan), started, failed)
+
+    def _lost(self, server: _Server, reason: str, now: float) -> None:
+        self._log.warning(
+            "group's server lost", group=server.plan.group.name, reason=reason, pause_s=server.restarts.seconds
+        )
+        server.restarts.lost(now)

@@ -1,0 +1,127 @@
+"""A small HTTP port that tells Kubernetes, load balancers or `curl` whether this server is well.
+
+    GET /alive    200 while the server's loop runs
+    GET /ready    200 once the server votes, or has caught up as a standby; before that 503 and the reason
+
+It is open only with `health_address`. Anybody who reaches it may ask, so the answers are fixed
+sentences without names, addresses or counts. A new connection replaces the oldest of 32. So silent
+clients can't keep out the probe that decides whether the server is restarted.
+"""
+
+import errno
+import socket
+from collections import deque
+from contextlib import suppress
+from typing import NamedTuple
+
+from coordd.errors import ConfigError, InUseError
+from coordd.server.consensus.role import Role
+from coordd.settings.formats import split_address
+
+CURRENT_SECONDS = 5.0
+"""Greatest age of a state that counts as caught up. Subscribers leave a server after the same time."""
+_CONNECTIONS = 32
+_BACKLOG = 128
+"""Connections that the kernel holds while the loop is busy or has not started yet."""
+_MOST_BYTES = 2048
+_PATIENCE_SECONDS = 2.0
+
+
+def find_obstacle(node: Role, now: float) -> str:
+    """Return why this server is not ready, or "". In a rolling restart the next may stop then."""
+    replica = node.raft.replica
+    configuration = node.configuration
+    if configuration is None:
+        return "belongs to no cluster yet"
+    member = configuration.member(replica.me)
+    if member is None:
+        return "is no member of the cluster"
+    if replica.refilling or not node.has_state:
+        return "gets its data back from the other servers"
+    age = node.age(now)
+    if age is None or age > CURRENT_SECONDS:
+        return "has not caught up with a leader"
+    return "" if member.voter or member.standby is True else "has no vote yet"
+
+
+class _Caller(NamedTuple):
+    connection: socket.socket
+    since: float
+    heard: bytearray
+
+
+class HealthPort:
+    """The listening socket and its open connections. The loop's thread owns it."""
+
+    def __init__(self, address: str) -> None:
+        """Open the port at a numeric address. Raises: InUseError, ConfigError."""
+        host, port = split_address(address)
+        family = socket.AF_INET6 if ":" in host else socket.AF_INET
+        try:
+            self._socket = socket.create_server((host, port), family=family, backlog=_BACKLOG)
+        except OSError as error:
+            kind = InUseError if error.errno == errno.EADDRINUSE else ConfigError
+            raise kind(f"health_address {address} can't be opened: {error.strerror}") from error
+        self._socket.setblocking(False)
+        self._callers: deque[_Caller] = deque()
+        """Open connections, the oldest first."""
+
+    @property
+    def port(self) -> int:
+        number: int = self._socket.getsockname()[1]
+        return number
+
+    def turn(self, node: Role, now: float) -> None:
+        """Accept new connections and answer requests that are complete."""
+        for _ in range(_CONNECTIONS):
+            try:
+                connection, _ = self._socket.accept()
+            except OSError:  # no connection waits, or it was closed, or there is no file descriptor left
+                break
+            connection.setblocking(False)
+            if len(self._callers) == _CONNECTIONS:
+                self._callers.popleft().connection.close()
+            self._callers.append(_Caller(connection, now, bytearray()))
+        for _ in range(len(self._callers)):
+            caller = self._callers.popleft()
+            if self._serve(caller, node, now):
+                caller.connection.close()
+            else:
+                self._callers.append(caller)
+
+    def close(self) -> None:
+        for caller in self._callers:
+            caller.connection.close()
+        self._socket.close()
+
+    def _serve(self, caller: _Caller, node: Role, now: float) -> bool:
+        """Answer a request if it is complete. Returns whether to close the connection."""
+        try:
+            part = caller.connection.recv(_MOST_BYTES)
+        except BlockingIOError:
+            return now - caller.since > _PATIENCE_SECONDS
+        except OSError:
+            return True
+        caller.heard.extend(part)
+        if b"\r\n\r\n" in caller.heard:
+            with suppress(OSError):  # nothing was sent before, so the answer fits into the socket's buffer
+                caller.connection.send(_answer(bytes(caller.heard), node, now))
+            return True
+        return not part or len(caller.heard) > _MOST_BYTES
+
+
+def _answer(request: bytes, node: Role, now: float) -> bytes:
+    method, _, rest = request.partition(b" ")
+    path = rest.partition(b" ")[0].partition(b"?")[0]
+    if method not in (b"GET", b"HEAD"):
+        status, text = "400 Bad Request", "ask with GET"
+    elif path == b"/alive":
+        status, text = "200 OK", "alive"
+    elif path == b"/ready":
+        obstacle = find_obstacle(node, now)
+        status, text = ("503 Service Unavailable", obstacle) if obstacle else ("200 OK", "ready")
+    else:
+        status, text = "404 Not Found", "there is /alive and /ready"
+    body = f"{text}\n"
+    head = f"HTTP/1.1 {status}\r\nContent-Type: text/plain\r\nContent-Length: {len(body)}\r\nConnection: close\r\n\r\n"
+    return (head + ("" if method == b"HEAD" else body)).encode()

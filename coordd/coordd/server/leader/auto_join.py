@@ -1,0 +1,228 @@
+"""Decide whether a server that knows the cluster's secret is admitted, and in which role. `judge`
+decides, and `Admissions` carries that out.
+
+A server without a leader greets the others at their meeting ports. If the cluster's configuration
+lacks its identity, it is admitted, as by an operator's `add-peer`, if all of this is true:
+
+1. The operator has allowed it: autopilot's setting `admit` is on.
+2. It has no data of another cluster, and was not removed from this one.
+3. If a member has its name, that is an earlier life of the same server: silent for ten seconds, and
+   nobody is connected under its key.
+4. The other healthy voters are a majority of all voters. The earlier life counts as a dead voter.
+5. No other server is about to become a voter.
+
+Say s3 was a voter and comes back with an empty disk. The new s3 becomes a learner first, and the
+old one still counts in every majority. Once the new one has caught up, one joint change swaps them
+(`raft/membership.py`). So an empty disk never answers for entries that the lost one had
+acknowledged. If the old s3 is heard before the swap, autopilot removes the learner again. A server
+with a new name becomes a standby.
+"""
+
+from collections.abc import Callable, Collection, Iterable, Sequence
+from typing import NamedTuple
+
+from coordd.errors import BusyError, InvalidError, RequestError
+from coordd.messages.bootstrap import Here
+from coordd.messages.client import AddServerRequest, Error, ReplyBody
+from coordd.raft.output import Fact
+from coordd.server.consensus.node import Node
+from coordd.server.leader.autopilot import Server
+from coordd.server.leader.server_health import HealthWatch
+from coordd.server.members.bootstrap_advice import add_peer, has_other_data
+from coordd.server.members.server_discovery import misses_leader
+from coordd.server.peers.key_rotation import keys_of
+from coordd.server.rpc.validation import demand_newcomer
+from coordd.types import Member, ServerId, server_name
+
+SILENT_SECONDS = 10.0
+"""How long an earlier life must be silent before it is replaced. A restart takes less."""
+_UNHEALTHY_SECONDS = 1.0
+"""How long a voter may be silent, or its disk full, and still count as healthy."""
+_MOST_SERVERS = 32
+"""Number of members from which on the leader admits no new names by itself."""
+
+
+class Membership(NamedTuple):
+    """What the leader knows of the cluster."""
+
+    id: str
+    admit: bool
+    """Autopilot's setting `admit`."""
+    servers: Sequence[Server]
+    connected: Collection[ServerId]
+    """Members under whose keys a server is connected to the leader."""
+
+
+class Decision(NamedTuple):
+    text: str
+    """Why the server is not admitted. It stays the same as long as the reason does."""
+    request: AddServerRequest | None = None
+    """The request that admits the server."""
+
+
+def judge(here: Here, cluster: Membership) -> Decision | None:
+    """Decide about a server that greets the leader. Returns None for a member."""
+    name = here.member.name
+    if any(one.id == here.member.id for one in cluster.servers):
+        return None
+    earlier = [one for one in cluster.servers if one.name == name]
+    if here.cluster_id not in ("", cluster.id):
+        return Decision(has_other_data(name))
+    if not cluster.admit:
+        reason = "is not taken in by itself: autopilot's setting Admit is off"
+    elif here.cluster_id and all(one.silent < SILENT_SECONDS for one in earlier):
+        reason = "was removed from this cluster: stop it"
+    elif obstacle := _obstacle(name, earlier, cluster):
+        reason = f"is not taken in yet: {obstacle}"
+    else:
+        return Decision("", _addition(here.member, earlier))
+    command = add_peer(here.member, replaces=bool(earlier))
+    return Decision(f"server {name} {reason}. To add it now, type `{command}`")
+
+
+def _obstacle(name: str, earlier: Sequence[Server], cluster: Membership) -> str:
+    """Return what the server has to wait for, or ""."""
+    if any(one.silent < SILENT_SECONDS for one in earlier):
+        heard = f"the {name} that the cluster knows was heard less than {SILENT_SECONDS:.0f} s ago"
+        return f"{heard}; if both run, one of them needs another name"
+    if any(one.id in cluster.connected for one in earlier):
+        return f"somebody is connected under the key of the {name} that the cluster knows"
+    voters = [one for one in cluster.servers if one.voter]
+    healthy = [one for one in voters if one not in earlier and max(one.silent, one.full) < _UNHEALTHY_SECONDS]
+    if 2 * len(healthy) <= len(voters):
+        return "the other healthy voters are no majority"
+    if any(one.joining and one not in earlier and one.silent < SILENT_SECONDS for one in cluster.servers):
+        return "another server is about to become a voter"
+    if not earlier and len(cluster.servers) >= _MOST_SERVERS:
+        return f"the cluster has {len(cluster.servers)} servers"
+    return ""
+
+
+def _addition(new: Member, earlier: Sequence[Server]) -> AddServerRequest:
+    """Return the request that admits the server: in the role of its earlier life, or as a standby."""
+    # If there are two earlier lives, the one without a vote is the later one.
+    old = next((one for one in earlier if not one.voter), None) or next(iter(earlier), None)
+    stands_by = old is None or (old.standby and not old.joining)
+    return AddServerRequest(
+        new.name,
+        new.raft_address,
+        new.client_address,
+        new.public_key,
+        learner=old is None or not (old.voter or old.joining),
+        replaces=old.id if old else "",
+        standby=stands_by,
+    )
+
+
+def most_are_lost(voters: Iterable[ServerId], greeted: Iterable[Here]) -> str:
+    """Return what the operator has to do if too many voters came back with empty disks, or ""."""
+    present = {here.member.name: here.member.id for here in greeted}
+    voters = tuple(voters)
+    lost = sorted(server_name(one) for one in voters if present.get(server_name(one), one) != one)
+    left = sorted({server_name(one) for one in voters} - {*lost})
+    if not lost or 2 * len(left) > len(voters):
+        return ""
+    return (
+        f"{' and '.join(lost)} came back without the cluster's data, and the other voters are no majority. If the old"
+        f" disks are lost for good, type `coordctl operator recover` on {' and '.join(left) or 'a server that has the data'}"
+    )
+
+
+_MOST_GREETINGS = 16
+"""Greatest number of remembered servers, by name."""
+_FORGET_SECONDS = 10.0
+"""After this silence a server has found its cluster, or is gone."""
+_TELL_AGAIN_SECONDS = 600.0
+
+
+class Admissions:
+    """The servers that ask one server to be admitted. They do so once a second, so anything that
+    fails is tried again."""
+
+    def __init__(
+        self,
+        node: Node,
+        health: HealthWatch,
+        place_of: Callable[[Member, float], str],
+        add: Callable[[AddServerRequest, Callable[[ReplyBody], None], float], None],
+    ) -> None:
+        """Create the admissions. `add` begins to add a server and calls back with the outcome."""
+        self._node = node
+        self._health = health
+        self._place_of = place_of
+        self._add = add
+        self._greeted: dict[str, tuple[Here, float]] = {}
+        """The last greeting under each name, and its time."""
+        self._unheard: dict[str, Here] = {}
+        """Greetings since the last turn."""
+        self._reasons: dict[str, str] = {}
+        """Why each server is not admitted, by name."""
+        self._logged: dict[str, float] = {}
+
+    def greeted(self, here: Here) -> str:
+        """Note a server that hears no leader. Returns why it is not admitted, or ""."""
+        name, new = here.member.name, here.member
+        try:  # operators may copy these texts into a command
+            demand_newcomer(AddServerRequest(name, new.raft_address, new.client_address, new.public_key))
+        except InvalidError as error:
+            return error.text
+        known = self._unheard.keys() | self._greeted.keys()
+        if name in known or len(known) < _MOST_GREETINGS:
+            self._unheard[name] = here
+        return self._reasons.get(name, "")
+
+    @property
+    def reasons(self) -> list[str]:
+        """Return why servers that ask for it are not admitted."""
+        return sorted(set(self._reasons.values()))
+
+    def turn(self, now: float) -> None:
+        """Decide about the servers that have greeted since the last turn."""
+        new, self._unheard = self._unheard, {}
+        self._greeted |= {name: (here, now) for name, here in new.items()}
+        for name in [name for name, (_, at) in self._greeted.items() if now - at > _FORGET_SECONDS]:
+            del self._greeted[name]
+            self._reasons.pop(name, None)
+        self._logged = {text: at for text, at in self._logged.items() if now - at < _TELL_AGAIN_SECONDS}
+        for here in new.values():
+            if self._node.leading:
+                self._judge(here, now)
+            else:
+                self._refuse(here.member.name, self._lost_majority(now), now)
+
+    def _judge(self, here: Here, now: float) -> None:
+        name, members, configuration = here.member.name, self._node.members, self._node.configuration
+        servers = self._health.servers(now)
+        if not servers or configuration is None:
+            return
+        others = [member for member in members if here.member.public_key not in keys_of(member)]
+        connected = {member.id for member in others if self._place_of(member, now)}
+        verdict = judge(here, Membership(configuration.cluster_id, self._health.info.admit, servers, connected))
+        if verdict is None or verdict.request is None:
+            self._refuse(name, verdict.text if verdict else "", now)
+            return
+        try:
+            self._add(verdict.request, lambda reply: self._added(name, reply, now), now)
+        except BusyError:
+            pass
+        except RequestError as error:
+            self._refuse(name, error.text, now)
+
+    def _added(self, name: str, reply: ReplyBody, now: float) -> None:
+        self._refuse(name, reply.text if isinstance(reply, Error) else "", now)
+
+    def _lost_majority(self, now: float) -> str:
+        configuration = self._node.configuration
+        if configuration is None or not misses_leader(self._node.raft.replica, now):
+            return ""
+        return most_are_lost(configuration.voters, [here for here, _ in self._greeted.values()])
+
+    def _refuse(self, name: str, reason: str, now: float) -> None:
+        """Keep the reason why a server is not admitted, or "" for none, and log it if it is new."""
+        if not reason:
+            self._reasons.pop(name, None)
+            return
+        self._reasons[name] = reason
+        if reason not in self._logged:
+            self._logged[reason] = now
+            self._node.on_fact(Fact("server not admitted", {"server": name, "reason": reason}))

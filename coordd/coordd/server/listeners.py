@@ -1,0 +1,75 @@
+"""The ports at which a server listens."""
+
+from coordd.errors import ConfigError
+from coordd.messages.join import MAX_MEETING_BYTES
+from coordd.processes.file_access import exposure
+from coordd.processes.log_output import Log
+from coordd.server.health_port import HealthPort
+from coordd.server.peers.roster import contacts_in
+from coordd.server.settings import ServerSettings
+from coordd.settings.formats import MEETING_PORT, split_server_address, with_port
+from coordd.settings.host_address import await_own
+from coordd.transport.clients import ClientSocket, close_context, open_context
+from coordd.transport.join import MeetingSocket
+from coordd.transport.peers import PeerSockets
+from coordd.transport.security import ClusterSecret, Gate, KeyPair, read_cluster_secret
+
+
+class Doors:
+    """All listening sockets of one server. They are open from the constructor until `close`.
+    Raises: ConfigError, InUseError, TransportError. None of the sockets stays open then."""
+
+    def __init__(self, settings: ServerSettings, pair: KeyPair, log: Log) -> None:
+        self.secret = cluster_secret(settings)
+        if settings.secret_file and (fault := exposure(settings.secret_file)):
+            log.warning(fault)
+        self.tells_refused = self.secret is None
+        """Whether refused keys are logged: not yet while servers with a secret found a cluster,
+        because some know its members earlier than others, and refuse them for a moment."""
+        self.context = open_context(threads=2)
+        self._log = log
+        self._opened: list[PeerSockets | ClientSocket | Gate | HealthPort] = []
+        self.health: HealthPort | None = None
+        try:
+            self.gate = Gate(self.context, self._tell_refused)
+            self._opened.append(self.gate)
+            self.gate.accept(contact.public_key for contact in contacts_in(settings))
+            raft_address, client_address = (
+                await_own(one, log) for one in (settings.raft_address, settings.client_address)
+            )
+            self.peers = PeerSockets(self.context, pair, raft_address, self.gate)
+            self._opened.append(self.peers)
+            self.clients = ClientSocket.on_network(self.context, pair, client_address, self.gate)
+            self._opened.append(self.clients)
+            self.meeting: MeetingSocket | None = None
+            if self.secret is not None:
+                host, _ = split_server_address(settings.raft_address)
+                address = await_own(settings.meeting_address or with_port(host, MEETING_PORT), log)
+                self.meeting = MeetingSocket.open(self.context, self.secret.pair, address, self.gate, MAX_MEETING_BYTES)
+                self._opened.append(self.meeting)
+            if settings.health_address:
+                self.health = HealthPort(settings.health_address)
+                self._opened.append(self.health)
+        except BaseException:
+            self.close()
+            raise
+
+    def _tell_refused(self, door: str, key: str) -> None:
+        """Log a refused key. The gate calls this on its own thread."""
+        if self.tells_refused:
+            self._log.warning("key refused", door=door, key=key)
+
+    def close(self) -> None:
+        for opened in reversed(self._opened):  # the sockets use the gate, so it is closed after them
+            opened.close()
+        close_context(self.context)
+
+
+def cluster_secret(settings: ServerSettings) -> ClusterSecret | None:
+    """Return the secret that the servers share, or None. Raises: ConfigError."""
+    if settings.secret_file is not None:
+        return read_cluster_secret(settings.secret_file)
+    try:
+        return ClusterSecret(settings.secret) if settings.secret else None
+    except ConfigError as error:
+        raise ConfigError(f"secret: {error}") from error

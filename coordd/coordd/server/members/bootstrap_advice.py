@@ -1,0 +1,70 @@
+"""Tell the operator what to do for a server without a configuration."""
+
+from collections.abc import Iterable
+
+from coordd.server.settings import ServerSettings
+from coordd.settings.host_address import reached_at
+from coordd.types import Member, ServerId
+
+
+def add_peer(member: Member, *, replaces: bool) -> str:
+    """Return the command that adds this server, with `replaces` in the place of its namesake."""
+    name, where = member.name, f"--raft {member.raft_address} --client {member.client_address}"
+    place = f" --replaces {name}" if replaces else ""
+    return f"coordctl operator raft add-peer {name}{place} {where} --public-key '{member.public_key}'"
+
+
+def has_other_data(name: str) -> str:
+    """Say that a server can't be taken in as it is. It may have the only copy of its data."""
+    return (
+        f"server {name} has the data of another cluster, or of this one before it was founded anew: move its data folder"
+        " away, and start it with an empty one"
+    )
+
+
+def next_step(
+    settings: ServerSettings,
+    me: ServerId,
+    public_key: str,
+    cluster_id: str,
+    members: Iterable[Member],
+    answer: str | None = "",
+) -> str:
+    """Return what an operator has to do for a server without a configuration, such as one with an
+    empty folder.
+
+    - `cluster_id` is the cluster in which its folder was used, or "".
+    - `members` are the cluster's members, as other servers have told them.
+    - `answer` is why the leader does not admit this server. It is "" if the leader has not said
+      why, and None while it may still do so.
+    """
+    name, by_id = settings.name, {member.id: member for member in members}
+    raft_address, client_address = reached_at(settings.raft_advertised), reached_at(settings.client_advertised)
+    own = Member(me, raft_address, client_address, public_key, voter=False)
+    if me in by_id or (cluster_id and not by_id):
+        empty = "this server has an empty log: it waits for the leader of its cluster, which fills it"
+        alone = "if there are no other servers, move its data folder away, start it anew, and restore a backup"
+        return f"{empty}; {'nothing is to be done' if by_id else alone}"
+    others = [other for other in settings.expected_names if other != name]
+    if not by_id and len(others) < len(settings.expected_names):
+        return f"this server founds a cluster as soon as it has met {', '.join(others) or 'nobody'}"
+    if by_id and settings.has_secret and answer != "":
+        return answer or f"this server has asked the cluster of {', '.join(_names(by_id.values()))} to take it in"
+    earlier = next((member for member in by_id.values() if member.name == name), None)
+    if earlier is None:
+        add = f"`{add_peer(own, replaces=False)}`"
+        if by_id:
+            return f"this server is no member of the cluster of {', '.join(_names(by_id.values()))}: {add} adds it"
+        found = "" if settings.join else "`coordctl operator raft bootstrap` founds one, "
+        return f"this server belongs to no cluster yet: {found}{add} adds it to another"
+    replace = f"`{add_peer(own, replaces=True)}`"
+    if (earlier.raft_address, earlier.public_key) == (raft_address, public_key):
+        return f"the cluster expects the data that {name} had before: if they are lost, {replace}"
+    return (
+        f"the cluster has another server {name}, at {earlier.raft_address}: give this one another name, or, if that one is lost,"
+        f" {replace}"
+    )
+
+
+def _names(members: Iterable[Member]) -> list[str]:
+    return sorted({member.name for member in members})

@@ -1,0 +1,107 @@
+"""Log what an operator has to know or do: how this server gets into a cluster, whom it can't reach
+while there is no leader, which names have no address, and that access control is off."""
+
+from coordd.processes.log_output import Log
+from coordd.server.consensus.node import Node
+from coordd.server.deps import Ports
+from coordd.server.members.server_discovery import misses_leader
+from coordd.server.peers.key_rotation import keys_of
+from coordd.server.requests.operator import Operator
+from coordd.server.settings import ServerSettings
+from coordd.types import Configuration, ServerId, server_name
+
+_ANSWER_SECONDS = 3.0
+"""Time after the start in which other servers tell whether there is already a cluster."""
+_LEADERLESS_SECONDS = 5.0
+"""How long this server may lack a leader before it is logged. Most elections take less."""
+_AGAIN_SECONDS = 60.0
+_LOOK_SECONDS = 10.0
+"""How often the names of servers are looked at."""
+
+
+def tell_changes(
+    log: Log, settings: ServerSettings, me: ServerId, public_key: str, configuration: Configuration | None
+) -> None:
+    """Log at the start which addresses and keys differ from those that the cluster had."""
+    for entry in settings.moved:
+        how = "move-peer and change-key" if entry.public_key else "move-peer"
+        advice = f"{how}, then remove it from [[moved]]"
+        log.warning("reached elsewhere", server=entry.name, raft=entry.raft_address, advice=advice)
+    known = configuration.member(me) if configuration else None
+    if known is not None and public_key not in keys_of(known):
+        log.warning("another key than this folder knows: the cluster is asked for it", key=public_key)
+
+
+class Notices:
+    """The notices to the operator of one server."""
+
+    def __init__(self, node: Node, ports: Ports, operator: Operator) -> None:
+        self._node = node
+        self._operator = operator
+        self._links = ports.links
+        self._log = ports.log
+        self._has_tokens = ports.told_rights is None
+        self._since: float | None = None
+        """Since when this server lacks a configuration or a leader, or None."""
+        self._next_step = ""
+        """The advice that was logged last."""
+        self._tell_at = 0.0
+        self._access_on = True
+        """Whether access control was on when it was last checked."""
+        self._lost_names: list[str] = []
+        self._look_at = 0.0
+
+    def turn(self, now: float) -> None:
+        if self._has_tokens and self._node.machine.acl_enabled != self._access_on:
+            self._tell_access()
+        if now >= self._look_at:
+            self._look_at = now + _LOOK_SECONDS
+            self._tell_lost_names()
+        configuration = self._node.configuration
+        if configuration is not None and not misses_leader(self._node.raft.replica, now):
+            self._since = None
+            return
+        if self._since is None:
+            self._since, self._tell_at = now, now + _LEADERLESS_SECONDS
+        if configuration is None:
+            self._tell_next_step(now - self._since)
+        elif now >= self._tell_at and configuration.member(self._node.raft.replica.me):
+            self._tell_at = now + _AGAIN_SECONDS
+            self._tell_unreached([member.id for member in configuration.members])
+
+    def _tell_access(self) -> None:
+        """Log a warning when access control is off. It waits until the state is up to date, because
+        that of a new server is empty."""
+        replica = self._node.raft.replica
+        if replica.leader is None or self._node.machine.applied < max(1, replica.log.commit):
+            return
+        self._access_on = self._node.machine.acl_enabled
+        if not self._access_on:
+            self._log.warning(
+                "access control is off: everything is allowed until `coordctl acl bootstrap`, or, if it was on before, "
+                "`coordctl acl default deny`"
+            )
+
+    def _tell_lost_names(self) -> None:
+        before, self._lost_names = self._lost_names, self._operator.overview.lost_names()
+        for text in self._lost_names:
+            if text not in before:
+                self._log.warning(text, advice="give the name an address, or use `coordctl operator raft move-peer`")
+
+    def _tell_next_step(self, waited: float) -> None:
+        """Log what the operator has to do, once, and again when that changes."""
+        if not self._operator.knows_cluster and (self._operator.founding_asked or waited < _ANSWER_SECONDS):
+            return
+        if (text := self._operator.next_step()) != self._next_step:
+            self._next_step = text
+            self._log.warning(text)
+
+    def _tell_unreached(self, members: list[ServerId]) -> None:
+        others = [member for member in members if member != self._node.raft.replica.me]
+        unreached = sorted(map(server_name, set(others) - self._links.connected(others)))
+        self._log.warning(
+            f"no leader, can't reach {', '.join(unreached)}"
+            if unreached
+            else "no leader, though all servers are reached",
+            advice="a majority of the voters must run and reach each other",
+        )

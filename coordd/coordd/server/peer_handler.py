@@ -1,0 +1,142 @@
+"""The part of a server that talks to other servers.
+
+A message counts only if its key belongs to its sender (`links.py`), it is of this cluster, and it
+is meant for the present identity of this server.
+"""
+
+from collections.abc import Callable
+
+from coordd.messages.bootstrap import FoundingNote
+from coordd.messages.peer import (
+    AppendEntries,
+    Beats,
+    Heartbeat,
+    Hello,
+    InstallSnapshot,
+    PeerMessage,
+    SnapshotChunk,
+    SnapshotCredit,
+    StateDigest,
+    StateWanted,
+)
+from coordd.raft.events import SnapshotReceived
+from coordd.server.assembly import Parts
+from coordd.server.bootstrap.driver import Founders
+from coordd.server.deps import Ports
+from coordd.server.members.handshake import Handshake
+from coordd.server.members.identity_check import was_removed
+from coordd.storage.log_store import LogStore
+
+_MESSAGES, _BYTES = 256, 4 * 1024 * 1024
+"""Most messages and bytes that are taken in one turn."""
+_FROM_LEADER = (AppendEntries, Heartbeat, InstallSnapshot, SnapshotChunk)
+"""Messages that only a leader sends, so a majority has elected their sender."""
+
+
+class PeerSide:
+    """Everything in one server that talks to other servers."""
+
+    def __init__(self, parts: Parts, ports: Ports, store: LogStore, handshake: Handshake, founders: Founders) -> None:
+        self._me = ports.me
+        self._node = parts.node
+        self._links = ports.links
+        self._roster = ports.roster
+        self._handshake = handshake
+        self._founders = founders
+        self._snapshots = parts.snapshots
+        self._care = parts.care
+        self._beats = parts.beats
+        self._observed = ports.observed
+        self._store = store
+        self._log = ports.log
+        parts.node.on_configuration = self.configuration_changed
+        self._strangers: set[str] = set()
+        """Keys that sent messages of another cluster or identity, each logged once. Only servers
+        with accepted keys get this far."""
+        self._told_removed = False
+
+    def take_in(self, clock: Callable[[], float]) -> None:
+        """Handle messages that have arrived. The clock is read afterwards: a promise not to vote
+        would end before the leader expects it if the process was suspended in between (rule 60)."""
+        messages = self._links.receive(_MESSAGES, _BYTES)
+        now = clock()
+        for key, cluster, message in messages:
+            self._take(key, cluster, message, now)
+
+    def _take(self, key: str, cluster: str, message: PeerMessage, now: float) -> None:
+        if isinstance(message, Hello):
+            self._handshake.heard(key, message)
+            return
+        if isinstance(message, FoundingNote):
+            self._founders.heard(key, message, now)
+            return
+        if message.receiver != self._me:
+            self._stranger(key, cluster)
+            return
+        if not self._roster.configured and not self._store.identity.cluster_id:
+            if not isinstance(message, _FROM_LEADER):
+                # An empty server must not vote before it knows its cluster (rule 77).
+                self._observed.dropped += 1
+                return
+            self._links.cluster_id = self._links.cluster_id or cluster
+        if cluster != self._links.cluster_id:
+            self._stranger(key, cluster)
+            return
+        match message:
+            case SnapshotChunk():
+                self._snapshots.chunk(message)
+            case SnapshotCredit():
+                self._snapshots.credited(message, now)
+            case Beats():
+                self._beats.taken(message, now)
+            case StateWanted():
+                self._node.refill.wanted(message, now)
+            case StateDigest():
+                self._care.heard(message, now)
+            case _:
+                self._node.receive(message, now)
+
+    def _stranger(self, key: str, cluster: str) -> None:
+        self._observed.dropped += 1
+        if key in self._strangers:
+            return
+        self._strangers.add(key)
+        self._log.warning("message of another cluster or life", server=self._roster.name_of(key), cluster=cluster)
+
+    def pass_snapshots(self, now: float) -> None:
+        """Continue snapshot transfers, and tell the core how finished ones ended."""
+        self._snapshots.turn(now)
+        for outcome in self._snapshots.take_outcomes():
+            if isinstance(outcome, SnapshotReceived):
+                self._node.snapshot_received(outcome, now)
+                self._snapshots.discard_unwanted(self._node.taking_state)
+            else:
+                self._node.snapshot_sent(outcome, now)
+
+    def tick(self, now: float) -> None:
+        """Do regular work: founding, hellos, connections."""
+        self._founders.turn(now)
+        self._handshake.turn(now)
+        self._links.turn(now)
+        others = [member.id for member in self._node.members if member.id != self._me]
+        self._node.look_at_links(self._links.connected(others), now)
+        self._node.refill.turn(now)
+        self._beats.turn()
+
+    def configuration_changed(self) -> None:
+        """Connect to the members of a new configuration, and accept exactly these. The node calls
+        this in the middle of a step."""
+        replica = self._node.raft.replica
+        committed, _ = replica.configuration_at(replica.log.commit)
+        every = [configuration for _, configuration in replica.configurations]
+        configurations = [configuration for at, configuration in replica.configurations if at >= committed]
+        departing = [p.peer for p in replica.leading.peers.values()] if replica.leading else []
+        self._roster.follow(configurations, departing, every)
+        if configurations:
+            self._links.cluster_id = configurations[-1].cluster_id
+            self._store.join(self._links.cluster_id)
+            removed = was_removed(self._me, [known for at, known in replica.configurations if at <= committed])
+            if removed and not self._told_removed:
+                self._log.warning("removed", cluster=self._links.cluster_id, advice="stop this server")
+            self._told_removed = removed
+        self._links.follow_roster()

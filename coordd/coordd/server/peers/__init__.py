@@ -1,0 +1,1 @@
+"""Connections to other servers: their addresses, their keys, and authenticated messages."""

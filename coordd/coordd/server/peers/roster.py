@@ -1,0 +1,295 @@
+"""Which servers this one connects to and accepts. No input or output.
+
+- The configuration file lists servers. They count before there is a cluster.
+- The replicated configuration has the members. It counts afterwards.
+- Known servers may *vouch* for others. Their word counts while this server's own configuration may
+  be out of date, for members that it lacks, and for additional keys of members that it has.
+- A server tells its own address in its hello. That wins, since it knows best (rule 78).
+
+Connections are kept by public key, so they survive when the identity behind a key becomes known. A
+message counts only if the identity that it claims belongs to the key that the handshake has proved.
+"""
+
+from collections.abc import Collection, Iterable, Mapping
+from types import MappingProxyType
+
+import msgspec
+
+from coordd.server.peers.key_rotation import keys_of, under_each_key
+from coordd.server.settings import ServerSettings
+from coordd.settings.config import SERVER_ADDRESS
+from coordd.types import Configuration, Index, Member, ServerId, server_name
+
+MOST_VOUCHED = 32
+"""Greatest number of servers that are accepted because others vouch for them."""
+
+
+class Contact(msgspec.Struct, frozen=True):
+    """A server whose key is known. Its identity may be unknown."""
+
+    name: str
+    raft_address: str
+    client_address: str
+    public_key: str
+
+
+class Roster:
+    """The servers that one server knows.
+
+    - `me` is this server's own key. It never connects to that.
+    - `listed` are the servers in the configuration file.
+    - `moved` has the Raft and client addresses of members whose addresses in the replicated
+      configuration are outdated, by name (rule 78).
+    - `new_keys` has the new keys of members that have lost their old key pair, by name.
+    """
+
+    def __init__(
+        self,
+        me: str,
+        listed: Iterable[Contact],
+        moved: Mapping[str, tuple[str, str]] = MappingProxyType({}),
+        new_keys: Mapping[str, str] = MappingProxyType({}),
+    ) -> None:
+        self._me = me
+        self._keys: dict[ServerId, tuple[str, ...]] = {}
+        """Results of `keys_of` since the last change. They are needed for each message."""
+        self._configured: dict[ServerId, Member] = {}
+        """Members of the latest and of the committed configuration, and some that have just left."""
+        self._members: dict[ServerId, Member] = {}
+        """The same members, with the new keys from the configuration file."""
+        self.follow_file(listed, moved, new_keys)
+        self._vouched: dict[ServerId, Member] = {}
+        """Members that known servers vouch for. This server's configuration counts before them."""
+        self._vouched_index: Index = 0
+        self._expected: dict[str, Contact] = {}
+        """Servers that are about to be added, by name."""
+        self._learned: dict[str, ServerId] = {}
+        """The identity that last said hello under each key."""
+        self._said: dict[str, tuple[str, str]] = {}
+        """For each key, the Raft address that was known when its owner said hello, and the one that
+        it gave, which is used until the known one changes."""
+
+    # --- what changes -------------------------------------------------------------------------------------------------
+
+    def follow_file(
+        self,
+        listed: Iterable[Contact],
+        moved: Mapping[str, tuple[str, str]],
+        new_keys: Mapping[str, str] = MappingProxyType({}),
+    ) -> None:
+        """Replace what the configuration file says."""
+        self._keys.clear()
+        self._moved = moved
+        self._new_keys = new_keys
+        self._members = {server: self.with_new_key(member) for server, member in self._configured.items()}
+        self._listed = {contact.name: contact for contact in listed}
+        """Servers in the configuration file, who may know the cluster's members."""
+
+    def vouch(self, members: Iterable[Member], index: Index) -> None:
+        """Add members that a known server has told, as of the configuration at `index`. They count
+        until `vouch_no_more`. If there are too many, the latest are kept."""
+        self._keys.clear()
+        told = {member.id: member for member in members}
+        older, newer = (self._vouched, told) if index >= self._vouched_index else (told, self._vouched)
+        every = [(server, member) for server, member in older.items() if server not in newer] + list(newer.items())
+        self._vouched = dict(every[-MOST_VOUCHED:])
+        self._vouched_index = max(index, self._vouched_index)
+
+    def vouch_no_more(self) -> None:
+        """Forget the members that others have told: this server's configuration is up to date."""
+        self._keys.clear()
+        self._vouched, self._vouched_index = {}, 0
+
+    def follow(
+        self,
+        configurations: Iterable[Configuration],
+        departing: Iterable[ServerId],
+        earlier: Iterable[Configuration] = (),
+    ) -> None:
+        """Follow a change of the replicated configuration. Members that have left are kept while
+        they are still being told (`departing`), unless a later identity has taken their key. They
+        are looked for in the `earlier` configurations too."""
+        self._keys.clear()
+        present = {m.id: m for configuration in configurations for m in _later_lives_last(configuration)}
+        taken = {key for m in present.values() for key in keys_of(m)}
+        known = {m.id: m for configuration in earlier for m in configuration.members} | self._configured
+        kept = {server: known[server] for server in departing if server in known}
+        self._configured = {server: m for server, m in kept.items() if taken.isdisjoint(keys_of(m))} | present
+        self._members = {server: self.with_new_key(member) for server, member in self._configured.items()}
+
+    def expect(self, contact: Contact) -> None:
+        """Accept a server that is about to be added. Earlier hellos of it don't count."""
+        self._keys.clear()
+        self._expected[contact.name] = contact
+        self._learned.pop(contact.public_key, None)
+
+    def expect_no_more(self, name: str) -> None:
+        self._expected.pop(name, None)
+
+    def greeted(self, server: ServerId, key: str, raft_address: str = "") -> bool:
+        """Note that this identity said hello. Returns whether it gave a new address."""
+        self._keys.clear()
+        self._learned[key] = server
+        its: list[Member | Contact] = [member for member in self._known() if member.id == server]
+        if not its and not self._members:
+            its = [contact for contact in self._listed.values() if contact.name == server_name(server)]
+        known = next((one for one in its if one.public_key == key), None)
+        if known is None or SERVER_ADDRESS.find_fault(raft_address) is not None:
+            return False
+        before = self.contacts().get(key)
+        self._said[key] = (known.raft_address, raft_address)
+        return self.contacts().get(key) != before
+
+    # --- what follows -------------------------------------------------------------------------------------------------
+
+    @property
+    def configured(self) -> bool:
+        return bool(self._members)
+
+    @property
+    def vouched(self) -> Collection[Member]:
+        return self._vouched.values()
+
+    def to_ask(self, *, listed: bool) -> set[tuple[str, str]]:
+        """Return the client address and key of all servers that may be asked who the members are,
+        also of those `listed` in the configuration file."""
+        members = [*self._vouched.values(), *self._members.values()]
+        found = {(self.addresses(m)[1], m.public_key) for member in members for m in under_each_key(member)}
+        if listed:
+            found |= {(contact.client_address, contact.public_key) for contact in self._listed.values()}
+        own = self._own_keys()
+        return {(address, key) for address, key in found if key not in own}
+
+    def addresses(self, member: Member) -> tuple[str, str]:
+        """Return the Raft and the client address at which a member is reached: those of the
+        configuration file, else those that it gives itself, else the replicated ones."""
+        return self._moved.get(member.name, (self._raft_address(member), member.client_address))
+
+    def with_new_key(self, member: Member) -> Member:
+        """Return the member with the new key from the configuration file beside its present one."""
+        key = self._new_keys.get(member.name, member.public_key)
+        return member if key == member.public_key else msgspec.structs.replace(member, next_key=key)
+
+    def _raft_address(self, known: Member | Contact) -> str:
+        before, said = self._said.get(known.public_key, ("", ""))
+        return said if before == known.raft_address else known.raft_address
+
+    def contacts(self) -> dict[str, str]:
+        """Return the Raft address of every server to connect to, by key."""
+        found = {m.public_key: self.addresses(m)[0] for m in self._known()}
+        if not self._members:
+            found |= {contact.public_key: self._raft_address(contact) for contact in self._listed.values()}
+        found |= {contact.public_key: contact.raft_address for contact in self._expected.values()}
+        own = self._own_keys()
+        return {key: address for key, address in found.items() if key not in own}
+
+    def keys_of(self, server: ServerId) -> tuple[str, ...]:
+        """Return the keys under which a server is reached, perhaps an old and a new one."""
+        keys = self._keys.get(server, ())
+        # Results for unknown names are not kept, since strangers may invent any number.
+        if not keys and (keys := self._find_keys(server)):
+            self._keys[server] = keys
+        return keys
+
+    def _find_keys(self, server: ServerId) -> tuple[str, ...]:
+        if server in self._members or server in self._vouched:
+            return self._member_keys(server)
+        learned = next((key for key, known in self._learned.items() if known == server), None)
+        key = learned or (self._by_name(server) if not self._members else None)
+        return (key,) if key else ()
+
+    def key_in_use(self) -> str:
+        """Return this server's own key."""
+        return self._me
+
+    def believes(self, server: ServerId, key: str) -> bool:
+        """Return whether a Raft message from this sender may come under this key. Without a
+        configuration, that is so for listed servers too."""
+        keys = self._keys.get(server) or self.keys_of(server)
+        return key in keys and (server in self._members or server in self._vouched or not self._members)
+
+    def believes_hello(self, server: ServerId, key: str) -> bool:
+        """Return whether this server may say hello under this key. Every accepted key may, but only
+        with the name that belongs to it."""
+        names = {contact.name for contact in self._contacts() if contact.public_key == key}
+        names |= {m.name for m in self._known() if m.public_key == key}
+        return server_name(server) in names
+
+    def is_expected(self, key: str) -> bool:
+        """Return whether the key belongs to a server that is about to be added."""
+        return any(contact.public_key == key for contact in self._expected.values())
+
+    def name_of(self, key: str) -> str:
+        """Return the name of the server with this key, for the log."""
+        for contact in self._contacts():
+            if contact.public_key == key:
+                return contact.name
+        return next((m.name for m in self._known() if m.public_key == key), key)
+
+    def listed(self) -> Mapping[str, Contact]:
+        return self._listed
+
+    def listed_otherwise(self) -> frozenset[str]:
+        """Return the names of members whose key in the configuration file is not the cluster's."""
+        keys: dict[str, set[str]] = {}
+        for member in self._known():
+            keys.setdefault(member.name, set()).add(member.public_key)
+        return frozenset(c.name for c in self._listed.values() if c.name in keys and c.public_key not in keys[c.name])
+
+    def identity_under(self, key: str) -> ServerId | None:
+        """Return the identity that last said hello under this key."""
+        return self._learned.get(key)
+
+    def _known(self) -> Collection[Member]:
+        """Return each member once for each of its keys. If others vouch for a member too, this
+        server's configuration counts. Callers that collect by key keep the last one, which is the
+        newest identity."""
+        if not self._vouched and not any(m.next_key for m in self._members.values()):
+            return self._members.values()
+        found: list[Member] = []
+        for server in self._members | self._vouched:
+            by_key = {
+                one.public_key: one
+                for known in (self._vouched, self._members)
+                if server in known
+                for one in under_each_key(known[server])
+            }
+            found += by_key.values()
+        return found
+
+    def _member_keys(self, server: ServerId) -> tuple[str, ...]:
+        """Return the keys of a member, those in this server's configuration first."""
+        known = [members[server] for members in (self._members, self._vouched) if server in members]
+        return tuple(dict.fromkeys(key for member in known for key in keys_of(member)))
+
+    def _own_keys(self) -> set[str]:
+        """Return this server's keys, under which no other server may speak."""
+        own = {m.id for m in self._known() if m.public_key == self._me}
+        return {self._me, *(key for server in own for key in self._member_keys(server))}
+
+    def _contacts(self) -> list[Contact]:
+        return [*self._listed.values(), *self._expected.values()]
+
+    def _by_name(self, server: ServerId) -> str | None:
+        contact = self._listed.get(server_name(server))
+        return contact.public_key if contact else None
+
+
+def contacts_in(settings: ServerSettings) -> list[Contact]:
+    return [Contact(s.name, s.raft_address, s.client_address, s.public_key) for s in settings.servers]
+
+
+def moved_in(settings: ServerSettings) -> dict[str, tuple[str, str]]:
+    """Return the addresses in [[moved]], as `Roster` needs them."""
+    return {member.name: (member.raft_address, member.client_address) for member in settings.moved}
+
+
+def new_keys_in(settings: ServerSettings) -> dict[str, str]:
+    """Return the new keys in [[moved]], as `Roster` needs them."""
+    return {member.name: member.public_key for member in settings.moved if member.public_key}
+
+
+def _later_lives_last(configuration: Configuration) -> list[Member]:
+    """Return the members so that a server's newest identity comes last. After the loss of its disk
+    that is a learner, and votes once the old identity is leaving."""
+    return sorted(configuration.members, key=lambda m: (m.id not in configuration.leaving, not m.voter))

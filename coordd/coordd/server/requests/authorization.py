@@ -1,0 +1,118 @@
+"""Check whether a token may do what a request asks for, according to the applied state.
+
+The permissions that are needed stand in `state.commands`, `state.queries` and `state.permissions`.
+"""
+
+from collections.abc import Callable
+
+from coordd.access.authorizer import Authorizer
+from coordd.errors import BusyError, DeniedError, MovedError, NoLeaderError
+from coordd.messages import acl, command
+from coordd.messages.client import Body
+from coordd.messages.command import Command, Transaction
+from coordd.messages.event import FireEvent
+from coordd.messages.lock import AcquireLocks
+from coordd.messages.prepared_query import PutPreparedQuery
+from coordd.messages.query import Query, StepError
+from coordd.server.consensus.node import Node
+from coordd.server.requests.quotas import Standing
+from coordd.server.rpc.delegated_acl import ToldRights
+from coordd.state.access.permissions import refused_steps
+
+_OF_FIRST_CLUSTER: frozenset[type] = frozenset(
+    (
+        command.Register,
+        command.UpdateCoordinates,
+        command.CreateSession,
+        command.LockAcquire,
+        AcquireLocks,
+        PutPreparedQuery,
+        FireEvent,
+        command.AclBootstrap,
+        command.AclPutPolicy,
+        command.AclPutToken,
+        acl.AclConfigure,
+        acl.AclStart,
+        acl.AclSetPolicy,
+        acl.AclSetRole,
+        acl.AclSetToken,
+        acl.AclSetMethod,
+        acl.AclSetBindingRule,
+        acl.AclEnrol,
+    )
+)
+"""Commands that make something that a group does not have."""
+
+
+class Authority:
+    """Checks tokens in the node's present state, or in a group by what was `told`."""
+
+    def __init__(self, node: Node, told: ToldRights | None, wall: Callable[[], float]) -> None:
+        self._node = node
+        self.told = told
+        self._wall = wall
+        self._checked_until = 0
+        """The date at the last call of `has_newly_expired`."""
+
+    def date(self) -> int:
+        """Return the Unix nanoseconds that most servers' clocks show. A token is refused from its
+        expiry on by this date. The leader deletes it later, once it trusts the clocks."""
+        return int((self._wall() - self._node.observed.clock_ahead_seconds) * 1e9)
+
+    def has_newly_expired(self) -> bool:
+        """Return whether a token has expired since the last call."""
+        since, self._checked_until = self._checked_until, self.date()
+        return self._node.machine.has_token_expiring(since, self._checked_until)
+
+    def find(self, token: str) -> tuple[str, Authorizer] | None:
+        """Return the accessor and the authorizer of a token, or None if it is unknown or has expired.
+        Raises: NoLeaderError in a group that was not told them."""
+        if self.told is not None:
+            return self.told.of(token)
+        machine = self._node.machine
+        found = machine.authorizer(token)
+        return None if found is not None and found[0] and machine.has_expired(found[0], self.date()) else found
+
+    def of(self, token: str) -> tuple[str, Authorizer]:
+        """Return the accessor and the authorizer of a token. Raises: DeniedError if there is no
+        such token, NoLeaderError if there is no state to look it up in."""
+        self.demand_state()
+        found = self.find(token)
+        if found is None:
+            raise DeniedError("ACL token not found: it is unknown here, or was deleted")
+        return found
+
+    def demand_state(self) -> None:
+        """Raise NoLeaderError if there is no state in which a token could be looked up."""
+        if self._node.refill.lost:
+            raise NoLeaderError("this server's state was found damaged and is being replaced: ask another server")
+
+    def standing(self, token: str) -> Standing:
+        """Return how far the token is trusted, for its share of limited resources. Without ACLs
+        that is "management" for all."""
+        try:
+            found = self.find(token)
+        except NoLeaderError:
+            return "stranger"
+        if found is not None and found[1].unrestricted:
+            return "management"
+        return "known" if found is not None and found[0] else "stranger"
+
+    def demand(self, token: str, item: Command | Query | Body) -> tuple[str, Authorizer]:
+        """Check that a token may do this, and return its accessor and authorizer. Raises:
+        DeniedError; in a group also MovedError, if it is for the first cluster, and BusyError."""
+        if self.told is not None:
+            if not self._node.machine.has_datacenters:
+                raise BusyError("this group is being founded: try again")
+            if type(item) in _OF_FIRST_CLUSTER:
+                raise MovedError("services, sessions, locks and tokens live in the first cluster: ask its servers")
+        accessor, authorizer = self.of(token)
+        for permission in self._node.machine.required(item):
+            permission.demand(authorizer)
+        return accessor, authorizer
+
+    def refused_steps(self, token: str, transaction: Transaction) -> tuple[StepError, ...]:
+        """Return an error for each step of a transaction that this token may not do. Raises:
+        DeniedError if there is no such token."""
+        _, authorizer = self.of(token)
+        return refused_steps(transaction.steps, authorizer, self._node.machine.required)

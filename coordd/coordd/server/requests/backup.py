@@ -1,0 +1,92 @@
+"""Send the state for a backup archive, one portion per request.
+
+While a state is being read, neither SQLite's write-ahead log nor coordd's own log can be shortened.
+So only a few are read at once, and a read is ended if its client is silent, if it takes too long,
+or if too much was written meanwhile.
+"""
+
+import uuid
+from dataclasses import dataclass
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from coordd.errors import BusyError, NotFoundError
+from coordd.messages.archive import SaveRequest, StatePortion
+from coordd.server.consensus.node import Node
+from coordd.state.backups.export import Export
+from coordd.storage.snapshot_store import SOURCE_WAL_LIMIT_BYTES, wal_bytes
+
+MOST = 2
+IDLE_SECONDS, LONGEST_SECONDS = 30.0, 600.0
+
+
+@dataclass(slots=True)
+class _Save:
+    export: Export
+    path: Path
+    began: float
+    wal: int
+    """Size of the state's write-ahead log at the beginning."""
+    heard: float
+    number: int = 0
+    last: bytes = b""
+    """The last portion. It is kept because the answer with it may have been lost."""
+
+
+class Saving:
+    """The archives that clients are reading from one server."""
+
+    def __init__(self, node: Node, folder: Path, cluster: str) -> None:
+        """`folder` is the folder with the state files."""
+        self._node = node
+        self._folder = folder
+        self._cluster = cluster
+        self._saves: dict[str, _Save] = {}
+
+    def begin(self, now: float, *, lag: int = 0, whole: bool = False, stale: bool = False) -> StatePortion:
+        """Return the first portion of the present state. For `lag` see `LeaderDuties.clock_lag`.
+        With `stale`, the last applied entries may be missing if the disk is full. Raises:
+        BusyError, DamagedError, StorageError."""
+        if len(self._saves) >= MOST:
+            raise BusyError("the state is being saved already: try again when that is over")
+        if not self._node.commit_state(now) and not stale:
+            raise BusyError("there is no space for the state: try again")
+        path = self._folder / self._node.state_file
+        export = Export(path, self._cluster, whole=whole)
+        export.info = replace(export.info, time=export.info.time + lag)
+        save = _Save(export, path, now, wal_bytes(path), now, last=export.next())
+        name = uuid.uuid4().hex
+        self._saves[name] = save
+        return self._portion(name, save)
+
+    def go_on(self, request: SaveRequest, now: float) -> StatePortion:
+        """Return the next portion, or the last one again. Raises: NotFoundError, DamagedError,
+        StorageError."""
+        save = self._saves.get(request.save)
+        if save is None or request.number not in (save.number, save.number + 1):
+            raise NotFoundError("this archive is not being read any more: begin anew")
+        save.heard = now
+        if request.number > save.number:
+            save.number, save.last = request.number, save.export.next()
+        return self._portion(request.save, save)
+
+    def _portion(self, name: str, save: _Save) -> StatePortion:
+        configuration = self._node.configuration
+        cluster_id = configuration.cluster_id if configuration else ""
+        return StatePortion(name, save.last, save.export.info, save.export.other, cluster_id)
+
+    def tick(self, now: float) -> None:
+        """End reads that are idle or take too long."""
+        for name, save in list(self._saves.items()):
+            grown = wal_bytes(save.path) - save.wal
+            idle = 1.0 if not save.last else IDLE_SECONDS
+            if now - save.heard > idle or now - save.began > LONGEST_SECONDS or grown > SOURCE_WAL_LIMIT_BYTES:
+                self._end(name)
+
+    def close(self) -> None:
+        for name in list(self._saves):
+            self._end(name)
+
+    def _end(self, name: str) -> None:
+        self._saves.pop(name).export.close()

@@ -1,0 +1,265 @@
+"""The part of a server that serves clients. In each turn the daemon calls
+
+1. `take_in`: handle requests, propose all their writes together, and begin their reads,
+2. `applied`: answer the writes whose entries were applied,
+3. `publish`: do the leader's duties, wake the watches of changed data, and answer reads.
+"""
+
+from collections.abc import Callable
+from typing import ParamSpec
+
+import msgspec
+
+from coordd.errors import BusyError, InvalidError
+from coordd.messages.client import Error, ReadResult, Reply, ReplyBody, Request, View
+from coordd.messages.codec import MAX_FRAME_BYTES, encode_reply, encode_value
+from coordd.raft.output import ReadReady, Refusal
+from coordd.server.consensus.node import Node
+from coordd.server.deps import AppliedBatch, Ports
+from coordd.server.gateway import GatewayProcess
+from coordd.server.leader.duties import LeaderDuties
+from coordd.server.leader.heartbeats import BeatRelay
+from coordd.server.members.feature_levels import Levels
+from coordd.server.requests.api import Api
+from coordd.server.requests.operator import Operator
+from coordd.server.requests.proposals import Proposals
+from coordd.server.requests.reads import Reads
+from coordd.server.requests.watches import Watches
+from coordd.server.requests.writes import Writes
+from coordd.server.rpc.replies import Waiter, error_body
+from coordd.server.runtime.metrics import Observed
+from coordd.server.runtime.time_slices import SLICE_SECONDS
+from coordd.server.settings import LimitSettings
+from coordd.state.topics import Topic
+from coordd.transport.clients import ClientSocket
+from coordd.types import Index
+
+P = ParamSpec("P")
+
+_MESSAGES, _BYTES = 256, 1024 * 1024
+"""Most messages and bytes that are taken in one turn. Fewer are taken if the time slice ends first."""
+_HOLD_UP_SECONDS = 1.0
+"""How long requests wait at their connections while nothing is committed. Then reads are answered
+again, and further writes refused."""
+
+_SHOWN_FIRST = 8
+"""How many watches may hear of a change before its writer is answered."""
+_ANSWERED_FIRST = 20
+"""For how many times as long as that took are writers answered first, if it took longer than a slice."""
+_LOOK_SECONDS, _LOOKS_A_TICK = 2.0, 256
+
+
+class ClientAnswers:
+    """Sends answers through the client socket. Types are compared with `is`, because `isinstance`
+    takes ten times as long for a Struct of another type."""
+
+    def __init__(self, socket: ClientSocket, observed: Observed) -> None:
+        self._socket = socket
+        self._observed = observed
+        self._last: object = None
+        self._encoded: msgspec.Raw | None = None
+        """The encoded value of the last result, once it is sent a second time, as many clients may
+        wait for the same change."""
+
+    def answer(self, waiter: Waiter, body: ReplyBody) -> bool:
+        if waiter.then is not None:
+            waiter.then(body)
+            return True
+        if waiter.audit is not None:
+            waiter.audit(body)
+        if type(body) is Error and body.code == BusyError.code:
+            self._observed.requests_refused += 1
+        known = self._with_known_bytes(body) if type(body) is View or type(body) is ReadResult else body
+        frame = encode_reply(Reply(waiter.request, known))
+        if len(frame) > MAX_FRAME_BYTES:
+            text = f"the answer has {len(frame)} bytes, {MAX_FRAME_BYTES} are allowed: ask for less at once"
+            frame = encode_reply(Reply(waiter.request, error_body(InvalidError(text))))
+        if self._socket.send(waiter.connection, frame):
+            return True
+        if isinstance(body, ReadResult):  # a read can be repeated; a view is sent again once there is room
+            text = "too much that was sent over this connection is still unread: try again"
+            self._socket.send(waiter.connection, encode_reply(Reply(waiter.request, error_body(BusyError(text)))))
+        return False
+
+    def _with_known_bytes(self, body: View | ReadResult) -> ReplyBody:
+        if self._last is not body.value:
+            self._last, self._encoded = body.value, None
+            return body
+        if self._encoded is None:
+            self._encoded = msgspec.Raw(encode_value(body.value))
+        return msgspec.structs.replace(body, value=self._encoded)
+
+
+class ClientSide:
+    """Everything in one server that serves clients."""
+
+    def __init__(
+        self,
+        node: Node,
+        ports: Ports,
+        operator: Operator,
+        beats: BeatRelay,
+        duties: LeaderDuties,
+        levels: Levels,
+    ) -> None:
+        self._socket = ports.requests
+        self._node = node
+        self._operator = operator
+        self._duties = duties
+        self._wall = ports.wall
+        self._was_leading = self._was_led = False
+        self._moved_on: tuple[Index, float] = 0, float("-inf")
+        """The applied index, and the last time at which it rose or there was room for more writes."""
+        self._stuck = False
+        self.awake = True
+        """Whether something has happened since the last `publish` that may concern waiting clients
+        or the leader's duties."""
+        self._answered_first_until = 0.0
+        self._changes: set[Topic] = set()
+        self._looked_for: list[bytes] = []
+        """Connections that may be lost. The last ones were chosen at `_looked_at`."""
+        self._looked_at = 0.0
+        limits = ports.settings.limits
+        self.proposals = Proposals(ports.answers, limits.pending_writes)
+        self.watches = Watches(limits.watches, limits.watch_idle_ms / 1000, lambda query: node.machine.topics(query))
+        self.reads = Reads(node, ports, self.watches)
+        self.gateway = GatewayProcess(
+            node, ports, lambda *given: self.writes.propose_for(*given), operator.overview.servers
+        )
+        self.writes = Writes(node, ports, self.proposals, self.reads, duties, levels, self.gateway)
+        self.api = Api(node, ports, self.writes, self.reads, self.watches, duties, operator, beats, self.gateway)
+        node.on_reads = self.reads_ready
+        node.on_leadership = self.leadership_changed
+        node.on_machine = self.machine_replaced
+
+    def use(self, limits: LimitSettings) -> None:
+        """Apply changed limits. Requests that already wait are kept."""
+        self.proposals.limit = limits.pending_writes
+        self.watches.places.most, self.watches.idle = limits.watches, limits.watch_idle_ms / 1000
+        self.reads.places.most, self.reads.longest_wait = limits.pending_reads, limits.watch_wait_ms / 1000
+
+    @property
+    def full(self) -> bool:
+        """Return whether requests are left in their connections, because too many writes wait for
+        their commit. If nothing is committed for a while, this is false again, and only writes are
+        refused."""
+        return len(self.proposals) >= self.proposals.limit and not self._stuck
+
+    def take_in(self, clock: Callable[[], float]) -> None:
+        """Handle requests that have arrived, propose their writes together, and begin their reads.
+        The clock is read anew for each: a lease that was valid before a request came proves nothing
+        for it (rule 60)."""
+        if self.full:
+            return
+        now = clock()
+        end = now + SLICE_SECONDS
+        for connection, frame in self._socket.take(_MESSAGES, _BYTES):
+            now = clock()
+            self.api.handle(connection, frame, now)
+            if now >= end:
+                break
+        if self.proposals.batch:
+            self._propose(now)
+        if self.reads.unfinished:
+            self.awake = True
+            if now < end:
+                self.reads.turn(clock)
+
+    def tell_rights(self, request: Request, then: Callable[[ReplyBody], None], now: float) -> None:
+        self.api.tell_rights(request, then, now)
+        self.awake = True
+
+    def reads_ready(self, ready: list[ReadReady]) -> None:
+        """Take read indexes from the node. It calls this in the middle of a step."""
+        self.awake = True
+        self.reads.told(ready)
+
+    def applied(self, batch: AppliedBatch, clock: Callable[[], float]) -> None:
+        """Answer the writes whose entries were just applied. If few watches wait for the changes,
+        they are shown them before that. A client that follows a key then hears of its own write
+        before the reply, as with etcd. Kubernetes' API server would otherwise work with what it has
+        cached, and have its next write refused. Large results must not hold up each writer, though."""
+        self.awake = True
+        self._changes |= self._node.machine.changes
+        self.watches.changed(self._node.machine.changes)
+        began = now = clock()
+        if len(self.watches.due) <= _SHOWN_FIRST and began >= self._answered_first_until:
+            self.reads.show(clock)
+            now = clock()
+            if now - began > SLICE_SECONDS:
+                self._answered_first_until = now + _ANSWERED_FIRST * (now - began)
+        self.proposals.applied(batch, now)
+
+    def publish(self, clock: Callable[[], float]) -> None:
+        """Do the leader's duties, wake the watches of changed data, and answer reads."""
+        self.awake = False
+        now = clock()
+        self._attempt(self._duties.turn, self._changes, now, self._wall())
+        self._changes = set()
+        if self.reads.turn(clock):
+            self.awake = True
+        if self.proposals.batch:  # writes that were denied at first, and allowed once the state had caught up
+            self._propose(clock())
+
+    def tick(self, now: float) -> None:
+        """Do regular work, and end waits that have taken too long."""
+        self.awake = True
+        applied = self._node.machine.applied
+        if applied != self._moved_on[0] or len(self.proposals) < self.proposals.limit:
+            self._moved_on = applied, now
+        self._stuck = now - self._moved_on[1] >= _HOLD_UP_SECONDS
+        self._attempt(self._duties.tick, now, self._wall())
+        self._propose(now)
+        self._operator.turn(now)
+        self.proposals.expire(now)
+        self.reads.expire(now)
+        self.watches.tick(now)
+        self.api.saving.tick(now)
+        self._look_for_clients(now)
+        for connection in self._socket.relieved():
+            self.watches.show_again(connection)
+
+    def _look_for_clients(self, now: float) -> None:
+        """Forget what clients wait for that are gone. They are looked at in turn, some at a time."""
+        if not self._looked_for and now - self._looked_at >= _LOOK_SECONDS:
+            self._looked_at = now
+            self._looked_for = [*self.watches.in_doubt(now).union(self.gateway.waiting.connections)]
+        looked_for, self._looked_for = self._looked_for[:_LOOKS_A_TICK], self._looked_for[_LOOKS_A_TICK:]
+        for connection in looked_for:
+            if not self._socket.reaches(connection):
+                self.watches.gone(connection)
+                self.gateway.gone(connection)
+
+    def leadership_changed(self) -> None:
+        """Tell waiting clients that this server has stopped leading, or has lost its leader. The
+        node calls this in the middle of a step."""
+        self.awake = True
+        leading, led = self._node.leading, self._node.raft.replica.leader is not None
+        if self._was_leading and not leading:
+            self.proposals.leadership_lost()
+        if (self._was_leading and not leading) or (self._was_led and not led):
+            self.watches.wake_blocked()
+        self._was_leading, self._was_led = leading, led
+
+    def machine_replaced(self) -> None:
+        """Wake all watches after the state was replaced: everything may have changed."""
+        self.awake = True
+        self.reads.forget()
+        self.api.saving.close()
+        self.watches.wake_all()
+        self._changes.clear()
+
+    def _attempt(self, duty: Callable[P, None], *given: P.args, **named: P.kwargs) -> None:
+        """Run a duty of the leader and catch its exceptions. Data that a client wrote must not end
+        one leader after the other."""
+        try:
+            duty(*given, **named)
+        except Exception as error:
+            self._node.answerable(error)
+
+    def _propose(self, now: float) -> None:
+        entries = self.proposals.take_batch(now)
+        if entries:
+            answer = self._node.propose(entries, now)
+            hint = self._operator.overview.leader_address() if answer is Refusal.NOT_LEADER else ""
+            self.proposals.proposed(answer, hint)

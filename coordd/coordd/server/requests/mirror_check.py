@@ -1,0 +1,48 @@
+"""Asks a datacenter whether its keys can be copied, before `FollowKeys` closes them here: otherwise
+nobody could write keys that both sides follow, or that this one may not read there."""
+
+from collections.abc import Callable
+
+import msgspec
+
+from coordd.errors import (
+    BusyError,
+    ConflictError,
+    CoorddError,
+    NoLeaderError,
+    NoPathError,
+    NotLeaderError,
+    OutcomeUnknownError,
+    RequestError,
+    TimedOutError,
+)
+from coordd.messages.client import Error, Read, ReplyBody
+from coordd.messages.codec import decode_reply_body
+from coordd.messages.mirror import CopiedTo, FollowKeys, ReadCopy
+
+Reply = ReplyBody | msgspec.Raw
+Ask = Callable[[str, Read, Callable[[Reply], None]], None]
+"""Asks a datacenter with the token of this cluster. Raises: RequestError."""
+
+_FOR_NOW = frozenset(one.code for one in (BusyError, NoLeaderError, NotLeaderError, TimedOutError))
+_CUT = frozenset(one.code for one in (NoPathError, OutcomeUnknownError))
+
+
+def ask_source(command: FollowKeys, ask: Ask, told: Callable[[RequestError | None], None]) -> None:
+    """Ask for the first part of the copy, and tell why there will be none, or None. Raises: RequestError."""
+    question = Read(ReadCopy(command.prefix, CopiedTo()))
+    ask(command.source, question, lambda reply: told(_fault(command.source, reply)))
+
+
+def _fault(source: str, reply: Reply) -> RequestError | None:
+    try:
+        body = decode_reply_body(reply) if isinstance(reply, msgspec.Raw) else reply
+    except CoorddError as error:
+        return ConflictError(f"{source} sends what can't be read here: {error}")
+    if not isinstance(body, Error):
+        return None
+    if body.code in _FOR_NOW:
+        return BusyError(f"{source} can't answer now: {body.text}")
+    if body.code in _CUT:
+        return NoPathError(f"{source} can't be reached, so nothing was changed: {body.text}")
+    return ConflictError(f"{source} can't be followed, so nothing was changed. It says: {body.text}")

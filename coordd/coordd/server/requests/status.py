@@ -1,0 +1,197 @@
+"""Report on this server and its cluster: the servers, the figures of `coordctl info`, and their
+history."""
+
+from collections import deque
+from collections.abc import Callable
+
+from coordd.messages import client as wire
+from coordd.messages import levels as features
+from coordd.messages.metrics_history import Sample
+from coordd.resolver.hosts import is_numeric
+from coordd.server.consensus.node import Node
+from coordd.server.deps import Ports
+from coordd.server.members.feature_levels import Levels
+from coordd.server.requests.log_reader import LogReader
+from coordd.server.runtime.metrics import Observed
+from coordd.types import Member, ServerId
+from coordd.version import version
+
+SAMPLE_SECONDS = 5.0
+MOST_SAMPLES = 120
+"""Number of samples, which cover ten minutes."""
+
+
+class History:
+    """The main figures of the last ten minutes, apart from times in which this server catches up:
+    the entries that it receives then were written earlier."""
+
+    def __init__(self, node: Node, figures: Callable[[], dict[str, str | int | float | bool]]) -> None:
+        self._node = node
+        self._figures = figures
+        self._samples: deque[tuple[float, Sample]] = deque(maxlen=MOST_SAMPLES)
+
+    def turn(self, now: float) -> None:
+        if self._samples and now - self._samples[-1][0] < SAMPLE_SECONDS:
+            return
+        if not self._up_to_date(now):
+            return
+        replica, figures = self._node.raft.replica, self._figures() if self._node.leading else {}
+        p50, p99 = (float(figures.get(f"write_{name}_ms", 0)) for name in ("p50", "p99"))
+        self._samples.append((now, Sample(0, replica.log.last, replica.term, p50, p99)))
+
+    def _up_to_date(self, now: float) -> bool:
+        """Return whether this server leads, or has what was committed seconds ago."""
+        replica = self._node.raft.replica
+        known = replica.freshness
+        return self._node.leading or (now - known.at < SAMPLE_SECONDS and replica.log.last >= known.commit)
+
+    def told(self, now: float) -> tuple[Sample, ...]:
+        """Return the samples, the oldest first."""
+        return tuple(
+            Sample(int(1000 * (now - at)), one.last_index, one.term, one.write_p50_ms, one.write_p99_ms)
+            for at, one in self._samples
+        )
+
+
+VERSION = version()
+"""Version of the running code. A newer one may have been installed since the start."""
+
+
+class Overview:
+    """Collects what other parts of the server know. It changes nothing."""
+
+    def __init__(self, node: Node, ports: Ports, levels: Levels, log: LogReader) -> None:
+        self._node = node
+        self._ports = ports
+        self._roster = ports.roster
+        self._resolver = ports.resolver
+        self._now = 0.0
+        self._levels = levels
+        self._log = log
+        self._history = History(node, ports.figures)
+
+    def turn(self, now: float) -> None:
+        """Take a sample for the history if one is due. To be called about ten times a second."""
+        self._now = now
+        self._history.turn(now)
+
+    def leader_address(self) -> str:
+        """Return the client address of another server that seems to lead, or ""."""
+        replica = self._node.raft.replica
+        configuration = replica.configuration
+        if replica.leader is None or configuration is None or replica.leader == replica.me:
+            return ""
+        member = configuration.member(replica.leader)
+        return self._addresses(member)[1] if member else ""
+
+    def numeric(self, address: str) -> str:
+        """Return the numeric form of an address, if it is known. Old clients can't use names, and
+        others may have other name servers than this host."""
+        return self._resolver.choose(address) or address
+
+    def _addresses(self, member: Member) -> tuple[str, str]:
+        """Return the numeric Raft and client address. Behind a name that can't be resolved, the
+        port counts at the host where the member is reached."""
+        found = []
+        for address in self._roster.addresses(member):
+            if self._fault(address) and (place := self._ports.links.place_of(member, self._now)):
+                address = f"{place.rpartition(':')[0]}:{address.rpartition(':')[2]}"
+            found.append(self.numeric(address))
+        return found[0], found[1]
+
+    def _fault(self, address: str) -> str:
+        """Return why no numeric address is known, or ""."""
+        return "" if self._resolver.choose(address) else self._resolver.fault(address)
+
+    def lost_names(self) -> list[str]:
+        """Return a sentence for each member whose address for clients has a name that can't be resolved."""
+        configuration = self._node.configuration
+        return [
+            f"{member.name}: {fault}; clients are told {self._addresses(member)[1]}"
+            for member in (configuration.members if configuration else ())
+            if (fault := self._fault(self._roster.addresses(member)[1]))
+        ]
+
+    def _name(self, member: Member) -> str:
+        address = self._roster.addresses(member)[1]
+        return "" if is_numeric(address) else address
+
+    def servers(self) -> wire.Servers:
+        """Return the cluster's servers with the addresses and keys that clients need."""
+        cluster_id, cluster_name = self._ports.links.cluster_id, self._ports.settings.cluster_name
+        replica = self._node.raft.replica
+        configuration = replica.configuration
+        known = map(self._roster.with_new_key, configuration.members if configuration else self._roster.vouched)
+        members = tuple(
+            wire.ServerInfo(
+                m.id,
+                *self._addresses(m),
+                m.public_key,
+                m.voter,
+                m.id == replica.leader,
+                m.next_key or "",
+                self._name(m),
+            )
+            for m in known
+        )
+        if configuration is not None:
+            return wire.Servers(cluster_id, cluster_name, members, replica.configuration_index)
+        listed = tuple(
+            wire.ServerInfo(
+                ServerId(c.name),
+                self.numeric(c.raft_address),
+                self.numeric(c.client_address),
+                c.public_key,
+                True,
+                False,
+            )
+            for _, c in sorted(self._roster.listed().items())
+        )
+        return wire.Servers("", cluster_name, members or listed)
+
+    def info(self, now: float, *, history: bool = False) -> wire.Info:
+        node, replica = self._node, self._node.raft.replica
+        log = replica.log
+        figures: dict[str, str | int | float | bool] = {
+            "server": str(replica.me),
+            "version": VERSION,
+            "role": replica.role.value,
+            "term": replica.term,
+            "leader": replica.leader or "",
+            "last_index": log.last,
+            "durable_index": log.durable,
+            "commit_index": log.commit,
+            "applied_index": node.machine.applied,
+            "base_index": log.base_index,
+            "refilling": replica.refilling,
+            "lease": node.raft.lease_valid(now),
+            "disk_full": node.disk_full,
+            "acl_enabled": node.machine.acl_enabled,
+            "feature_level": node.machine.feature_level,
+            "feature_level_supported": features.SUPPORTED,
+            "state_digest": f"{node.machine.digest:032x}",
+        }
+        figures |= {name: getattr(self._ports.observed, name) for name in Observed.__slots__}
+        figures |= self._log.figures()
+        figures |= self._ports.figures()
+        return wire.Info(figures, self._peers(now), self._history.told(now) if history else ())
+
+    def _peers(self, now: float) -> tuple[wire.PeerInfo, ...]:
+        replica = self._node.raft.replica
+        configuration, leading = replica.configuration, replica.leading
+        rows = []
+        for member in configuration.members if configuration else ():
+            role = "voter" if member.voter else "standby" if member.standby else "learner"
+            if configuration and member.id in configuration.leaving:
+                role = "leaving"
+            if member.id == replica.leader:
+                role = "leader"
+            progress = leading.peers.get(member.id) if leading else None
+            contact = int((now - progress.contact) * 1000) if progress else -1
+            match = progress.match if progress else 0
+            priority = progress.priority if progress and progress.boot else None
+            if leading and member.id == replica.me:
+                match, contact, priority = replica.log.durable, 0, replica.settings.priority
+            level = self._levels.supported_by(member) or 0
+            rows.append(wire.PeerInfo(member.id, role, match, contact, level, priority))
+        return tuple(rows)

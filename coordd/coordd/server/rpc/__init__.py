@@ -1,0 +1,1 @@
+"""Building blocks of request handling: replies, input validation and delegated authorization."""

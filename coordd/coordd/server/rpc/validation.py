@@ -1,0 +1,155 @@
+"""Check texts in commands and requests that are parsed later, such as regular expressions,
+templates, JSON, and the addresses and keys of servers.
+
+The leader checks them before it proposes a command. An unreadable text would otherwise cause an
+error on every server and agent that meets it. The state doesn't check them, because servers of
+different versions might come to different results.
+"""
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import msgspec
+
+from coordd.access.logins import SELECTOR_SHAPE
+from coordd.errors import ConfigError, InvalidError
+from coordd.expressions.filters import compile_expression
+from coordd.expressions.patterns import compile_pattern
+from coordd.messages.acl import AclEnrol, AclSetBindingRule, AclSetMethod
+from coordd.messages.archive import RestoreRows
+from coordd.messages.client import AddServerRequest
+from coordd.messages.command import Command, CreateSession, Register
+from coordd.messages.datacenter import InviteDatacenter, JoinDatacenter, RenewDatacenter
+from coordd.messages.entry import UNREADABLE
+from coordd.messages.event import FireEvent
+from coordd.messages.keyspace import LEASE, lease_number
+from coordd.messages.nesting import MAX_DEPTH, is_nested_deeply
+from coordd.messages.prepared_query import PutPreparedQuery
+from coordd.services.query_templates import fill
+from coordd.services.service import NODE, SERVICE, value_fault
+from coordd.settings.config import NAME, SERVER_ADDRESS
+from coordd.state.backups import archived_rows, export
+from coordd.transport.security import check_key
+
+
+def demand_readable(command: Command | None) -> None:
+    """Raise InvalidError if a text in the command can't be parsed."""
+    if judge := _JUDGES.get(type(command)):
+        judge(command)
+
+
+def demand_lower_case(accessor: str) -> None:
+    """Raise InvalidError if the accessor of a token from a login or a join token has capital
+    letters: Consul's API ignores case when it looks up a token."""
+    if accessor != accessor.lower():
+        raise InvalidError(f"a new token's accessor has no capital letters, unlike {accessor[:64]!a}")
+
+
+def _query(command: PutPreparedQuery) -> None:
+    if command.query.template:
+        fill(command.query, command.query.name)
+    else:
+        compile_pattern(command.query.regexp)
+
+
+def _event(command: FireEvent) -> None:
+    for pattern in (command.node_filter, command.service_filter, command.tag_filter):
+        compile_pattern(pattern)
+
+
+def _rule(command: AclSetBindingRule) -> None:
+    if command.selector:
+        compile_expression(command.selector, SELECTOR_SHAPE)
+
+
+def _registration(command: Register) -> None:
+    for check in command.check_details:
+        _demand_object("check definition", check.definition)
+    for service in command.service_details:
+        _demand_object("mesh definition of a service", service.mesh)
+    for fields in command.later_fields:
+        later = tuple(one for one in _TABLES.get(fields.thing, ()) if one.is_later)
+        # Agents check new registrations themselves, and send older ones unchanged.
+        if fault := value_fault(later, fields.values, bounded=command.run is None):
+            raise InvalidError(f"a field of {fields.thing} {fields.id} can't be read: {fault}")
+
+
+def _session(command: CreateSession) -> None:
+    if command.id.startswith(LEASE) and not lease_number(command.id):
+        raise InvalidError(
+            f"session id {command.id[:64]!a} begins like a lease of etcd's clients, and names none: draw another id"
+        )
+
+
+def _rows(command: RestoreRows) -> None:
+    try:
+        portion = export.decode(command.data)
+    except UNREADABLE:
+        return  # the state refuses unreadable portions
+    archived_rows.demand_readable(portion)
+
+
+def _offer(command: InviteDatacenter | JoinDatacenter) -> None:
+    if command.offer is not None:
+        demand_lower_case(command.offer.accessor)
+
+
+def _joining(command: JoinDatacenter) -> None:
+    _offer(command)
+    _elsewhere(command)
+
+
+def _elsewhere(command: JoinDatacenter | RenewDatacenter) -> None:
+    for one in command.servers:
+        demand_address("client", one.address)
+        demand_key(one.public_key)
+
+
+def _demand_object(what: str, text: str) -> None:
+    """Raise InvalidError unless the text is a JSON object or "", for answers in JSON contain it."""
+    if is_nested_deeply(text):
+        raise InvalidError(f"{what} has more than {MAX_DEPTH} levels")
+    try:
+        if text:
+            _decode_object(text)
+    except UNREADABLE as error:
+        raise InvalidError(f"{what} is no JSON object: {error}") from error
+
+
+_decode_object = msgspec.json.Decoder(dict[str, Any]).decode
+_TABLES = {"node": NODE, "service": SERVICE}
+_JUDGES: Mapping[type, Callable[[Any], None]] = {
+    PutPreparedQuery: _query,
+    FireEvent: _event,
+    AclEnrol: lambda command: demand_lower_case(command.accessor),
+    AclSetBindingRule: _rule,
+    CreateSession: _session,
+    AclSetMethod: lambda command: _demand_object("the configuration of an auth method", command.config),
+    Register: _registration,
+    RestoreRows: _rows,
+    InviteDatacenter: _offer,
+    JoinDatacenter: _joining,
+    RenewDatacenter: _elsewhere,
+}
+
+
+def demand_address(what: str, text: str) -> None:
+    if (fault := SERVER_ADDRESS.find_fault(text)) is not None:
+        raise InvalidError(
+            f"the server's {what} address is {text[:64]!r}, which {fault}: it must be {SERVER_ADDRESS.text}"
+        )
+
+
+def demand_key(key: str) -> None:
+    try:
+        check_key(key)
+    except ConfigError as error:
+        raise InvalidError(f"the server's public key: {error}") from error
+
+
+def demand_newcomer(request: AddServerRequest) -> None:
+    if (fault := NAME.find_fault(request.name)) is not None:
+        raise InvalidError(f"the new server's name is {request.name[:64]!r}, which {fault}: it must be {NAME.text}")
+    demand_address("Raft", request.raft_address)
+    demand_address("client", request.client_address)
+    demand_key(request.public_key)

@@ -1,0 +1,100 @@
+"""Counters and measurements of one server, for `coordctl info` and for its log."""
+
+from dataclasses import dataclass
+from typing import Any
+
+from coordd.processes.log_output import Log
+from coordd.raft.output import Fact
+
+SLOW_WRITE_SECONDS = 0.25
+"""Duration of a write to disk from which on it counts as slow. Quick disks take some milliseconds."""
+_SLOW_IN_A_ROW = 3
+
+
+@dataclass(slots=True)
+class Observed:
+    """Counts since the start of this process."""
+
+    dropped: int = 0
+    """Messages to other servers that were dropped, for want of a connection or of room."""
+    compactions: int = 0
+    snapshots_sent: int = 0
+    snapshots_installed: int = 0
+    states_lost: int = 0
+    """How often the state was found damaged and fetched from another server."""
+    scrubs: int = 0
+    """How often the whole state file was read again without finding damage."""
+    digests_compared: int = 0
+    digests_differed: int = 0
+    """Number of indexes at which another server's state differed from this one's."""
+    elections_begun: int = 0
+    elections_won: int = 0
+    commands_applied: int = 0
+    reads_lease: int = 0
+    reads_index: int = 0
+    reads_stale: int = 0
+    requests_refused: int = 0
+    """Requests refused for want of room. These clients were told to try again."""
+    requests_failed: int = 0
+    """Requests that failed with an unexpected exception. The log reports each kind once."""
+    tick_late_ms_max: float = 0.0
+    """The longest delay with which the loop has met a deadline."""
+    fsync_seconds: float = 0.0
+    """Duration of the last group commit."""
+
+    entries_forgotten: int = 0
+    """Entries that this server had acknowledged, but that were missing at the start: its folder is
+    an old copy, or its disk lost writes. The leader has sent them again."""
+    clock_ahead_seconds: float = 0.0
+    """By how much this server's clock is ahead of the others', or 0 if the difference is small."""
+    disk_lacks_bytes: int = 0
+    """How many bytes must become free on the disk before all writes are accepted again."""
+    slow_writes: int = 0
+    """Number of slow writes to disk since the last quick one."""
+    disk_slow_seconds: float = 0.0
+    """Duration of the last write if the disk is slow, or 0."""
+
+    def written(self, seconds: float) -> Fact | None:
+        """Note how long a write took. Returns a fact if the disk's speed has changed."""
+        before = self.disk_slow_seconds
+        self.slow_writes = self.slow_writes + 1 if seconds >= SLOW_WRITE_SECONDS else 0
+        self.disk_slow_seconds = seconds if self.slow_writes >= _SLOW_IN_A_ROW else 0.0
+        if bool(before) is bool(self.disk_slow_seconds):
+            return None
+        return Fact("disk is quick again" if before else "disk is slow", {"write_s": round(seconds, 2)})
+
+    def count(self, fact: Fact) -> None:
+        """Count a fact that the core has reported, if there is a counter for it."""
+        if fact.name == "pre-candidate":
+            self.elections_begun += 1
+        elif fact.name == "leader":
+            self.elections_won += 1
+        elif fact.name == "acknowledged entries are missing":
+            self.entries_forgotten = int(str(fact.values["missing"]))
+
+
+_LEVELS = {
+    "disk full": "error",
+    "request failed": "error",
+    "state lost": "error",
+    "acknowledged entries are missing": "error",
+    "checkpoint failed": "warning",
+    "clock is wrong": "error",
+    "damaged state deleted": "warning",
+    "disk is slow": "warning",
+    "lost contact with the quorum": "warning",
+    "scrub failed": "warning",
+    "scrub given up": "warning",
+    "server not admitted": "warning",
+    "snapshot failed": "warning",
+    "time of the cluster is wrong": "warning",
+    "transfer failed": "warning",
+    "founded": "debug",  # `bootstrap/driver.py` logs it with more details
+    "pre-candidate": "debug",
+    "rejected": "debug",
+}
+"""Levels of the events that are not logged as "info"."""
+
+
+def log_event(log: Log, event: str, **facts: Any) -> None:
+    getattr(log, _LEVELS.get(event, "info"))(event, **facts)

@@ -1,0 +1,1 @@
+"""Snapshots of the state: building, transfer, and resync of a damaged state."""

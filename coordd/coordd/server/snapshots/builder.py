@@ -1,0 +1,195 @@
+"""Build snapshots of this server's state for followers, check them, and delete them later.
+
+1. The helper thread copies the state's file.
+2. Index, term and configuration are read from the copy, and the log writer finds the log's checksum
+   chain at that index.
+3. The rows are compared with their digests, in short slices on the loop. So a damaged page of this
+   disk is never sent.
+
+Only one snapshot is made at a time, and the newest serves every follower that needs one. An older
+one is kept for followers to which it is being sent: beginning again with each newer one, they might
+never get a complete one. A follower continues from the log behind its snapshot, which is therefore kept.
+"""
+
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, field
+
+from coordd.errors import CoorddError, DamagedError, StorageError
+from coordd.server.deps import Ports
+from coordd.server.runtime.time_slices import begin_slice
+from coordd.state.file.position import Position, read_position
+from coordd.state.file.scrub import Scrub
+from coordd.storage.snapshot_store import SnapshotFile
+from coordd.storage.writer import ChainFound, FindChain
+from coordd.types import Index, ServerId, SnapshotMeta
+
+_PAUSE_SECONDS = 5.0
+"""Pause after a snapshot that could not be made. A moment later there would hardly be more space."""
+_CHECK_SECONDS, _CHECK_PAUSE_SECONDS = 0.0015, 0.01
+"""Length of one slice of checking a file, and the pause until the next."""
+
+
+@dataclass(slots=True, eq=False)
+class BuiltSnapshot:
+    """A checked snapshot that can be sent."""
+
+    name: str
+    """Name of its file."""
+    snapshot: SnapshotMeta
+    needed_at: float
+    delivered: set[ServerId] = field(default_factory=set)
+    """Followers that have received all of it. If one of them asks again, it could not use the file:
+    that may be damaged, so another snapshot is made."""
+
+
+@dataclass(slots=True)
+class _Draft:
+    """A snapshot that is not checked yet."""
+
+    file: SnapshotFile
+    position: Position
+    check: Scrub
+    check_at: float = 0.0
+    chain: int | None = None
+
+
+class SnapshotBuilder:
+    """Builds and keeps all snapshots that one server sends."""
+
+    def __init__(
+        self,
+        ports: Ports,
+        state: Callable[[], tuple[str, Index]],
+        doubt: Callable[[], None],
+        failed: Callable[[], None],
+    ) -> None:
+        """Create the builder: see `Snapshots`. `failed` is called if one can't be made."""
+        self._store = ports.files
+        self._helper = ports.helper
+        self._submit = ports.writer.submit
+        self._state = state
+        self._report = ports.report
+        self._clock = ports.clock
+        self._doubt = doubt
+        self._failed = failed
+        self._keep_seconds = ports.snapshot_keep_seconds
+        self._source = ""
+        """Name of the state file that was copied last."""
+        self._copying: Index | None = None
+        """Applied index of the state when the present copying began, or None."""
+        self._draft: _Draft | None = None
+        self._ready: list[BuiltSnapshot] = []
+        """Snapshots that can be sent, the newest last."""
+        self._not_before = float("-inf")
+        self.made = 0
+
+    @property
+    def indexes(self) -> list[Index]:
+        """Return the indexes of all snapshots. The one that is being made may turn out to be newer."""
+        copying = [] if self._copying is None else [self._copying]
+        draft = [] if self._draft is None else [self._draft.position.applied]
+        return [*copying, *draft, *(built.snapshot.index for built in self._ready)]
+
+    @property
+    def checking(self) -> bool:
+        """Return whether a snapshot is being checked, so that `turn` must be called soon."""
+        return self._draft is not None and self._draft.chain is not None
+
+    def usable(self, peer: ServerId, at_least: Index) -> BuiltSnapshot | None:
+        """Return a snapshot that helps this follower. If there is none, call `make`."""
+        newest = self._ready[-1] if self._ready else None
+        if newest is None or newest.snapshot.index < at_least or peer in newest.delivered:
+            return None
+        return newest
+
+    def make(self) -> None:
+        """Begin another snapshot, unless one is being made or has just failed. To be called until
+        `usable` returns one."""
+        if self._copying is not None or self._draft is not None or self._clock() < self._not_before:
+            return
+        source, self._copying = self._state()
+        self._source = source
+        self._helper.run(lambda: self._store.build(source), self._copied, self._give_up)
+
+    def _copied(self, file: SnapshotFile) -> None:
+        self._copying = None
+        path = self._store.path(file.name)
+        try:
+            position = read_position(path)
+        except CoorddError as error:
+            self._store.remove(file.name)
+            self._give_up(error)
+            return
+        self._draft = _Draft(file, position, Scrub(path))
+        self._submit(FindChain(position.applied))  # not later, since the log may be cut
+
+    def chain_found(self, found: ChainFound) -> None:
+        """Handle the log writer's answer to `FindChain`."""
+        if self._draft is None or found.index != self._draft.position.applied:
+            return
+        if found.chain is None:
+            self._give_up(StorageError("the log was cut beyond the snapshot while it was built"))
+        else:
+            self._draft.chain = found.chain
+
+    def turn(self, now: float, sent: Collection[BuiltSnapshot]) -> None:
+        """Check a part of a new snapshot, and delete those that are not needed any more."""
+        draft = self._draft
+        if draft is not None and draft.chain is not None and now >= draft.check_at:
+            self._check(draft, draft.chain, now)
+        for built in list(self._ready):
+            if built in sent:
+                built.needed_at = now
+            elif built is not self._ready[-1] or now - built.needed_at > self._keep_seconds:
+                self._ready.remove(built)
+                self._store.remove(built.name)
+
+    def _check(self, draft: _Draft, chain: int, now: float) -> None:
+        draft.check_at = now + _CHECK_PAUSE_SECONDS
+        try:
+            fault = draft.check.step(begin_slice(self._clock, _CHECK_SECONDS))
+        except StorageError as error:
+            self._give_up(error)
+            return
+        if fault:
+            self._give_up(DamagedError(f"the snapshot {draft.file.name} is damaged: {fault}"))
+        elif fault is not None:
+            self._finish(draft, chain, now)
+
+    def _finish(self, draft: _Draft, chain: int, now: float) -> None:
+        file, position = draft.file, draft.position
+        snapshot = SnapshotMeta(
+            index=position.applied,
+            term=position.term,
+            chain=chain,
+            configuration=position.configuration,
+            configuration_index=position.configuration_index,
+            size=file.size,
+            digest=file.digest,
+        )
+        self._draft = None
+        self._ready.append(BuiltSnapshot(file.name, snapshot, now))
+        self.made += 1
+        self._report("snapshot built", f"index {position.applied}, {file.size} bytes")
+
+    def _give_up(self, error: Exception) -> None:
+        self._copying, self._not_before = None, self._clock() + _PAUSE_SECONDS
+        self._drop_draft()
+        self._report("snapshot failed", str(error))
+        # If the state was replaced meanwhile, there is no reason to doubt the new one.
+        if isinstance(error, DamagedError) and self._source == self._state()[0]:
+            self._doubt()
+        self._failed()
+
+    def _drop_draft(self) -> None:
+        if self._draft is not None:
+            self._draft.check.close()
+            self._store.remove(self._draft.file.name)
+            self._draft = None
+
+    def drop_all(self) -> None:
+        """Delete all snapshots, because the state that they were made from was replaced."""
+        self._drop_draft()
+        for built in self._ready:
+            self._store.remove(built.name)
+        self._ready.clear()

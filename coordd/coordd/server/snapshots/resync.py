@@ -1,0 +1,82 @@
+"""Get another state for a server whose own was found damaged.
+
+The log contains what a server has promised, and the state only follows from it. So such a server
+goes on to vote, to accept entries and to count for their commitment. It does nothing for which it
+needs a state: it doesn't answer clients, lead, build snapshots or compact its log.
+
+It asks its leader for a snapshot until one arrives. If its log contains the snapshot's index, the
+file simply becomes the state. Otherwise the core replaces log and state, as for any follower that
+lags.
+"""
+
+from coordd.messages.peer import StateWanted
+from coordd.raft.output import SendSnapshot
+from coordd.raft.replica import Replica
+from coordd.server.peers.links import PeerLinks
+from coordd.server.runtime.small_writes import SmallWrites
+from coordd.server.snapshots.transfer import Snapshots
+from coordd.storage.writer import CompactLog
+from coordd.types import Base, Configuration, ServerId, SnapshotMeta
+
+_ASK_SECONDS = 1.0
+"""Pause between two requests for a state."""
+
+
+class Refill:
+    """The replacement of one server's damaged state. The node owns it."""
+
+    def __init__(self, replica: Replica, links: PeerLinks, snapshots: Snapshots, writer: SmallWrites) -> None:
+        self._replica = replica
+        self._links = links
+        self._snapshots = snapshots
+        self._writer = writer
+        self._asked_at = float("-inf")
+        self.lost = False
+        """Whether there is no state."""
+        self.adopting: SnapshotMeta | None = None
+        """The snapshot that is replacing the lost state while the log stays, or None."""
+
+    def turn(self, now: float) -> None:
+        """Ask the leader for a state while there is none. To be called about ten times a second."""
+        leader, me = self._replica.leader, self._replica.me
+        if not self._waits or leader is None or leader == me or now - self._asked_at < _ASK_SECONDS:
+            return
+        self._asked_at = now
+        self._links.send(StateWanted(me, leader, self._replica.log.base_index))
+
+    def wanted(self, message: StateWanted, now: float) -> None:
+        """Send a snapshot to a follower that has lost its state but not its log."""
+        leading = self._replica.leading
+        progress = leading.peers.get(message.sender) if leading is not None and not self.lost else None
+        if progress is not None:
+            order = SendSnapshot(message.sender, progress.session, self._replica.term, message.at_least)
+            self._snapshots.send(order, now)
+
+    def helps(self, snapshot: SnapshotMeta) -> bool:
+        """Return whether this snapshot can become the state while the log stays. Its index must be
+        in this log, with the same term."""
+        log = self._replica.log
+        known = log.base_index <= snapshot.index <= log.durable and log.term(snapshot.index) == snapshot.term
+        return self._waits and known
+
+    @property
+    def _waits(self) -> bool:
+        return self.lost and self.adopting is None and not self._replica.installing
+
+    def adopt(self, snapshot: SnapshotMeta) -> None:
+        """Make the snapshot's file the state file. This changes its name in the log's database,
+        durably, and nothing else."""
+        log = self._replica.log
+        at, configuration = self._replica.configuration_at(log.base_index)
+        self.adopting = snapshot
+        base = Base(log.base_index, log.base_term, 0, configuration, at, self._snapshots.adopt(snapshot))
+        self._writer.submit(CompactLog(base))
+
+    def done(self) -> None:
+        """Note that there is a state again."""
+        self.lost, self.adopting = False, None
+
+
+def others_of(configuration: Configuration | None, me: ServerId) -> bool:
+    """Return whether another voter could provide a state."""
+    return configuration is not None and any(member.voter and member.id != me for member in configuration.members)

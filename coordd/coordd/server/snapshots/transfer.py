@@ -1,0 +1,406 @@
+"""Send the state to followers that need it, and receive it from a leader.
+
+1. The leader announces a snapshot (`InstallSnapshot`).
+2. The follower answers with a *credit*: "I have 0 bytes, and you may send 4 MiB."
+3. The leader sends chunks until the credit is used up. The follower stores them and gives more. So a
+   slow follower is never flooded, and an interrupted transfer continues where it stopped.
+4. The follower verifies the file. Only after its last credit does the leader's core learn that the
+   snapshot was sent.
+
+One file (`builder.py`) serves all followers that need a snapshot. A follower accepts only
+chunks of the transfer that its core expects. Nothing here blocks: files are copied and verified on a
+helper thread, or in slices.
+
+The settings limit how many transfers run at the same time, and the total rate. One without progress
+for `Ports.snapshot_idle_seconds` is given up, earlier if others wait for its place. The core asks
+again when the follower is heard. A transfer that was begun is finished, even if the log behind its
+snapshot is cut meanwhile: the follower is newer afterwards, and so is its next snapshot.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from coordd.errors import DamagedError, DiskFullError, StorageError
+from coordd.messages.peer import InstallSnapshot, SnapshotChunk, SnapshotCredit
+from coordd.processes.file_access import exists
+from coordd.raft.events import SnapshotFailed, SnapshotReceived, SnapshotSent
+from coordd.raft.output import SendSnapshot
+from coordd.server.deps import Ports
+from coordd.server.snapshots.builder import BuiltSnapshot, SnapshotBuilder
+from coordd.state.file.position import read_position
+from coordd.state.machine import Machine
+from coordd.storage.failures import lacks_descriptor
+from coordd.storage.snapshot_store import IncomingSnapshot
+from coordd.storage.throttle import Quota
+from coordd.types import Index, ServerId, SnapshotMeta, Term
+
+_GIVE_WAY_SECONDS = 2.0
+"""After this time without progress a transfer is given up if others wait: their snapshots may be
+needed for commits. It continues later where it stopped."""
+_REPEAT_SECONDS = 0.5
+"""Time without a credit after which the announcement is repeated."""
+_KEEP_PART_SECONDS = 600.0
+"""How long a partly received snapshot is kept that no leader continues."""
+_REFUSE_SECONDS = 5.0
+"""How long a server ignores announcements after one for which it had no room."""
+_FULL_SECONDS = 1.0
+"""Pause between attempts to open an installed state without space. Each reads all of it."""
+
+Outcome = SnapshotSent | SnapshotFailed | SnapshotReceived
+
+
+@dataclass(slots=True)
+class _Transfer:
+    """The transfer to one follower."""
+
+    order: SendSnapshot
+    began: float
+    progress_at: float
+    built: BuiltSnapshot | None = None
+    """The snapshot that is sent. None while the transfer waits for its turn, or for a snapshot."""
+    announced_at: float = float("-inf")
+    sent: int = 0
+    stored: int = 0
+    furthest: int = 0
+    """The most bytes that the follower has ever stored. Beginning again is no progress."""
+    allowed: int = 0
+    verifying: bool = False
+    """Whether the follower has everything and verifies it."""
+
+
+@dataclass(slots=True)
+class _Expected:
+    leader: ServerId
+    session: int
+    term: Term
+    snapshot: SnapshotMeta
+    incoming: IncomingSnapshot
+    began: float
+    verifying: bool = False
+
+
+class Snapshots:
+    """All transfers of one server."""
+
+    def __init__(self, ports: Ports, state: Callable[[], tuple[str, Index]], doubt: Callable[[], None]) -> None:
+        """Create the transfers.
+
+        - `state` returns the name of the state's file and the index up to which it is applied.
+        - `doubt` is called if the state seems to be damaged.
+        """
+        settings = ports.settings.raft
+        self._me = ports.me
+        self._store = ports.files
+        self._helper = ports.helper
+        self._links = ports.links
+        self._chunk_bytes = settings.snapshot_chunk_bytes
+        self._window = settings.snapshot_chunk_bytes * settings.snapshot_credits
+        self._receivers = settings.snapshot_receivers
+        self._report = ports.report
+        self._clock = ports.clock
+        self.quota = Quota(self._store.pace.bytes_per_second, self._chunk_bytes)
+        self._open_state = ports.open_state
+        self._idle_seconds = ports.snapshot_idle_seconds
+        self.builder = SnapshotBuilder(ports, state, doubt, failed=self._not_built)
+        # Whether `turn` must be called in each turn of the loop. Else ten times a second is enough.
+        self.active = True
+        self._transfers: dict[ServerId, _Transfer] = {}
+        """Transfers in the order in which they were asked for. Only the first few are running."""
+        self._expected: _Expected | None = None
+        self._arrived_at = self._clock()
+        """When a part of a snapshot last arrived, or when this server started."""
+        self._refusing_until = float("-inf")
+        self._finished: str = ""
+        self._outcomes: list[Outcome] = []
+        self._adopted_at = 0.0
+        self._opening_again: tuple[float, Callable[[], None]] | None = None
+        """When and how to try again to open a state for which there was no space."""
+        self.send_seconds = self.receive_seconds = self.install_seconds = 0.0
+        """Durations of the last transfer: until the last credit, until the file was verified, and
+        from there until the state was open."""
+
+    @property
+    def indexes(self) -> list[Index]:
+        """Return the indexes of all snapshots. Followers that get one need the log behind it."""
+        return self.builder.indexes
+
+    @property
+    def pushing(self) -> bool:
+        """Return whether there is something to send now, or a snapshot to check."""
+        return self.builder.checking or any(
+            transfer.built is not None and transfer.sent < min(transfer.allowed, transfer.built.snapshot.size)
+            for _, transfer in self._under_way()
+        )
+
+    def _needing(self) -> list[tuple[ServerId, _Transfer]]:
+        """Return the transfers for which there is still something to send."""
+        return [(peer, transfer) for peer, transfer in self._transfers.items() if not transfer.verifying]
+
+    def _under_way(self) -> list[tuple[ServerId, _Transfer]]:
+        return self._needing()[: self._receivers]
+
+    def take_outcomes(self) -> list[Outcome]:
+        self.active = bool(self._transfers or self._opening_again)
+        outcomes, self._outcomes = self._outcomes, []
+        return outcomes
+
+    def _tell(self, outcome: Outcome) -> None:
+        self._outcomes.append(outcome)
+        self.active = True
+
+    # --- sending ------------------------------------------------------------------------------------------------------
+
+    def send(self, order: SendSnapshot, now: float) -> None:
+        """Begin to send a snapshot. Repeating an order has no effect: the transfer goes on."""
+        going = self._transfers.get(order.peer)
+        if going is not None and (going.order.session, going.order.term) == (order.session, order.term):
+            return
+        self._transfers[order.peer] = _Transfer(order, now, now)
+        self.active = True
+
+    def stop(self, peer: ServerId) -> None:
+        self._transfers.pop(peer, None)
+
+    def _not_built(self) -> None:
+        for peer, transfer in list(self._transfers.items()):
+            if transfer.built is None:
+                self._give_up(peer, transfer)
+
+    def _give_up(self, peer: ServerId, transfer: _Transfer) -> None:
+        del self._transfers[peer]
+        self._tell(SnapshotFailed(peer, transfer.order.session))
+
+    def turn(self, now: float) -> None:
+        """Check new snapshots, and send what the credits allow, once a turn while `active`."""
+        if self._opening_again is not None and now >= self._opening_again[0]:
+            (_, attempt), self._opening_again = self._opening_again, None
+            attempt()
+        if now - self._arrived_at > _KEEP_PART_SECONDS:
+            self._forget_part()
+        self.builder.turn(now, [transfer.built for transfer in self._transfers.values() if transfer.built is not None])
+        if not self._transfers:
+            return
+        others_wait = len(self._needing()) > self._receivers
+        patience = min(self._idle_seconds, _GIVE_WAY_SECONDS) if others_wait else self._idle_seconds
+        for peer, transfer in self._under_way():
+            self._go_on(peer, transfer, patience, now)
+        for peer, transfer in list(self._transfers.items()):
+            if transfer.verifying:
+                self._go_on(peer, transfer, self._idle_seconds, now)
+
+    def _go_on(self, peer: ServerId, transfer: _Transfer, patience: float, now: float) -> None:
+        if transfer.built is None:
+            # The time until now was not the follower's fault.
+            transfer.built, transfer.progress_at = self.builder.usable(peer, transfer.order.at_least), now
+        if transfer.built is None:
+            self.builder.make()
+        elif now - transfer.progress_at > patience:
+            self._give_up(peer, transfer)
+        else:
+            self._push(peer, transfer, transfer.built, now)
+
+    def _push(self, peer: ServerId, transfer: _Transfer, built: BuiltSnapshot, now: float) -> None:
+        order, snapshot = transfer.order, built.snapshot
+        if transfer.announced_at < transfer.began or (
+            now - max(transfer.announced_at, transfer.progress_at) >= _REPEAT_SECONDS
+        ):
+            transfer.announced_at = now
+            transfer.sent = transfer.stored
+            self._links.send(InstallSnapshot(order.term, self._me, peer, order.session, snapshot))
+        while transfer.sent < min(transfer.allowed, snapshot.size) and not self.quota.pause(now):
+            try:
+                data = self._store.read_chunk(built.name, transfer.sent, self._chunk_bytes)
+            except StorageError as error:
+                if not lacks_descriptor(error):
+                    raise
+                break
+            chunk = SnapshotChunk(order.term, self._me, peer, order.session, snapshot, transfer.sent, data)
+            if not self._links.send(chunk):
+                break
+            transfer.sent += len(data)
+            self.quota.spent(len(data))
+
+    def credited(self, credit: SnapshotCredit, now: float) -> None:
+        """Handle a credit: the follower has stored something and allows more, or it has finished."""
+        transfer = self._transfers.get(credit.sender)
+        built = transfer.built if transfer is not None else None
+        if transfer is None or built is None or credit.session != transfer.order.session:
+            return
+        if credit.digest != built.snapshot.digest:
+            return
+        if credit.offset > transfer.furthest or not transfer.allowed:
+            transfer.furthest, transfer.progress_at = credit.offset, now
+        transfer.stored = credit.offset
+        transfer.sent = max(transfer.sent, credit.offset)
+        transfer.allowed = credit.offset + min(credit.window, self._window)
+        transfer.verifying = credit.verifying
+        if credit.offset >= built.snapshot.size and not credit.verifying:
+            del self._transfers[credit.sender]
+            built.delivered.add(credit.sender)
+            self.send_seconds = now - transfer.began
+            self._tell(SnapshotSent(credit.sender, credit.session, built.snapshot.index))
+
+    # --- receiving ----------------------------------------------------------------------------------------------------
+
+    def expect(self, leader: ServerId, session: int, term: Term, snapshot: SnapshotMeta, now: float) -> None:
+        if now < self._refusing_until:
+            return
+        self._arrived_at = now
+        expected = self._expected
+        if expected is not None and expected.snapshot.digest == snapshot.digest:
+            expected.leader, expected.session, expected.term = leader, session, term
+            self._answer(expected)
+            return
+        if expected is not None:
+            if expected.verifying:
+                return
+            expected.incoming.close()
+        try:
+            self._expected = _Expected(leader, session, term, snapshot, self._store.receive(snapshot), now)
+        except DiskFullError as error:
+            self._expected = None
+            if not self._made_room(error):
+                self._refusing_until = now + _REFUSE_SECONDS
+            return
+        except StorageError as error:
+            if not lacks_descriptor(error):
+                raise
+            self._expected, self._refusing_until = None, now + _REFUSE_SECONDS
+            self._report("snapshot failed", str(error))
+            return
+        self._report("snapshot coming", f"index {snapshot.index}, {snapshot.size} bytes")
+        self._answer(self._expected)
+
+    def _answer(self, expected: _Expected) -> None:
+        """Answer an announcement or a chunk with a credit. A complete file is verified."""
+        if expected.incoming.complete and not expected.verifying:
+            self._verify(expected)
+        self._credit(expected)
+
+    def _credit(self, expected: _Expected) -> None:
+        self._links.send(
+            SnapshotCredit(
+                expected.term,
+                self._me,
+                expected.leader,
+                expected.session,
+                expected.snapshot.digest,
+                expected.incoming.offset,
+                self._window,
+                expected.verifying,
+            )
+        )
+
+    def chunk(self, chunk: SnapshotChunk) -> None:
+        expected = self._expected
+        if expected is None or expected.verifying or chunk.snapshot.digest != expected.snapshot.digest:
+            return
+        self._arrived_at = self._clock()
+        try:
+            if expected.incoming.write(chunk.offset, chunk.data):
+                self._answer(expected)
+        except DiskFullError as error:
+            if self._made_room(error):
+                return  # the leader sends the chunk again, as if it was lost
+            # The leader announces the snapshot again. There may be space by then.
+            expected.incoming.discard()
+            self._expected = None
+
+    def _made_room(self, error: DiskFullError) -> bool:
+        """Delete damaged states that were kept as evidence. Returns False if there were none."""
+        made = self._store.drop_evidence()
+        self._report("damaged state deleted" if made else "snapshot failed", str(error))
+        return made
+
+    def _forget_part(self) -> None:
+        if self._expected is None or not self._expected.verifying:
+            self.close()
+            self._expected, self._arrived_at = None, float("inf")
+            self._store.remove_parts()
+
+    def _verify(self, expected: _Expected) -> None:
+        expected.verifying = True
+
+        def done() -> None:
+            """End the transfer, whatever the result. After a bad one this server asks again."""
+            self._expected, expected.verifying = None, False
+            self._credit(expected)
+
+        def verified(name: str | None) -> None:
+            done()
+            if name is None:
+                self._report("snapshot failed", "what arrived is not what was announced: it is asked for again")
+                return
+            self._finished = name
+            self.receive_seconds = self._clock() - expected.began
+            self._tell(SnapshotReceived(expected.term, expected.leader, expected.session, expected.snapshot))
+
+        def failed(error: Exception) -> None:
+            """Wait only for space or file descriptors. All other errors end the process: what could
+            not be synced may not be on the disk (rule 8), and an unreadable state must replace
+            nothing."""
+            if not (isinstance(error, DiskFullError) or lacks_descriptor(error)):
+                raise error
+            done()
+            self._report("snapshot failed", str(error))
+
+        def verify() -> str | None:
+            name = expected.incoming.finish()
+            if name is not None:
+                try:
+                    read_position(self._store.path(name))
+                except DamagedError as error:
+                    if lacks_descriptor(error):
+                        self._store.remove(name)  # it is sent again, under another name
+                    raise
+            return name
+
+        self._helper.run(verify, verified, failed)
+
+    def close(self) -> None:
+        """Close the file that is being received. The next start can continue it."""
+        if self._expected is not None:
+            self._expected.incoming.close()
+
+    def adopt(self, snapshot: SnapshotMeta) -> str:
+        """Return the name of the received file, which becomes the state."""
+        self._adopted_at = self._clock()
+        return self._finished
+
+    def open(self, state_file: str, then: Callable[[Machine], None], full: Callable[[DiskFullError], None]) -> None:
+        """Open the installed state without blocking the loop, delete all older ones, and call `then`.
+        While the disk is full, `full` is called before each further attempt."""
+
+        def attempt() -> None:
+            self._helper.run(lambda: self._open_state(str(self._store.path(state_file))), opened, failed)
+
+        def opened(machine: Machine) -> None:
+            self.builder.drop_all()
+            newer = self._expected.incoming.name if self._expected is not None else self._finished
+            try:
+                self._store.remove_all_but({state_file, newer})
+            except StorageError as error:
+                if not lacks_descriptor(error):  # otherwise the next start deletes the files
+                    raise
+            self.install_seconds = self._clock() - self._adopted_at
+            then(machine)
+
+        def failed(error: Exception) -> None:
+            if isinstance(error, DiskFullError):
+                self._store.drop_evidence()
+                full(error)
+            elif not (lacks_descriptor(error) and exists(self._store.path(state_file))):
+                raise error
+            self._opening_again = self._clock() + _FULL_SECONDS, attempt
+
+        attempt()
+
+    def set_aside(self, state_file: str) -> None:
+        """Keep a damaged state file as evidence."""
+        self._store.set_aside(state_file)
+
+    def discard_unwanted(self, taken: bool) -> None:
+        """Delete a received file that did not become the state, because it contained nothing new."""
+        if self._finished and not taken:
+            self._store.remove(self._finished)
+        self._finished = ""

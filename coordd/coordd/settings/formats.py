@@ -1,0 +1,172 @@
+"""Forms that a text may have to match: addresses, names and keys."""
+
+import dataclasses
+import ipaddress
+import re
+from collections.abc import Callable
+
+
+@dataclasses.dataclass(frozen=True)
+class Form:
+    """A form that a text must match. `find_fault` returns the reason to refuse a text, or None."""
+
+    text: str
+    """Completes the sentence "must be …"."""
+    find_fault: Callable[[str], str | None]
+
+
+_INTERFACE = re.compile(r"[A-Za-z0-9._-]{1,15}")
+"""Names of network interfaces that both Linux and ZeroMQ accept. Python accepts any text."""
+
+
+def split_address(address: str) -> tuple[str, int]:
+    """Split `127.0.0.1:8310` or `[::1]:8310` into host and port. Raises: ValueError."""
+    host, colon, port = address.rpartition(":")
+    bare = host[1:-1] if host.startswith("[") and host.endswith("]") else host
+    if not colon or not port.isascii() or not port.isdigit() or not 1 <= int(port) <= 65535:
+        raise ValueError("has no port from 1 to 65535")
+    number = ipaddress.ip_address(bare)
+    if isinstance(number, ipaddress.IPv6Address):
+        if bare == host:
+            raise ValueError("needs brackets around an IPv6 address")
+        if number.scope_id is not None and not _INTERFACE.fullmatch(number.scope_id):
+            raise ValueError("has no name or number of an interface behind its %")
+    return bare, int(port)
+
+
+def split_host_port(text: str) -> tuple[str, int]:
+    """Split `db.example:5432` or `[::1]:80` into host and port. Raises: ValueError."""
+    host, colon, port = text.rpartition(":")
+    bare = host[1:-1] if host.startswith("[") and host.endswith("]") else host
+    if not colon or not bare or not port.isascii() or not port.isdigit() or not 1 <= int(port) <= 65535:
+        raise ValueError("has no host, or no port from 1 to 65535")
+    if not bare.isprintable() or any(letter in bare for letter in " /@[]"):
+        raise ValueError("has no host's name before the port")
+    return bare, int(port)
+
+
+def raised_by(split: Callable[[str], object]) -> Callable[[str], str | None]:
+    """Return a `find_fault` for a `Form` that refuses a text if `split` raises a ValueError for it."""
+
+    def find_fault(text: str) -> str | None:
+        try:
+            split(text)
+        except ValueError as error:
+            return str(error)
+        return None
+
+    return find_fault
+
+
+def _matches(pattern: str) -> Callable[[str], str | None]:
+    compiled = re.compile(pattern)
+    return lambda text: None if compiled.fullmatch(text) else "has another form"
+
+
+_LABEL = r"[A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?"
+
+ADDRESS = Form("a numeric address and port such as 10.0.0.1:8310 or [fd00::1]:8310", raised_by(split_address))
+HOST_PORT = Form("host:port such as 127.0.0.1:5432", raised_by(split_host_port))
+NAME = Form("1 to 63 letters, digits and hyphens, with no hyphen at either end", _matches(_LABEL))
+FQDN = Form("a domain name such as coord or service.example", _matches(rf"(?=.{{1,253}}\Z){_LABEL}(\.{_LABEL})*\.?"))
+
+
+def is_ip(text: str) -> bool:
+    try:
+        ipaddress.ip_address(text)
+    except ValueError:
+        return False
+    return True
+
+
+_HOST_LABEL = r"(?!-)[A-Za-z0-9_-]{1,63}(?<!-)"
+_HOST = re.compile(rf"(?=.{{1,254}}\Z)(?:{_HOST_LABEL}\.)*(?![0-9]+\.?\Z){_HOST_LABEL}\.?", re.ASCII)
+
+
+def is_host(text: str) -> bool:
+    """Return whether this is an IP address or a host name, whose last part must be no number,
+    because programs take such a name for an address. Anything else must be refused, because
+    addresses get into URLs, DNS records and files of other programs."""
+    try:
+        scope = getattr(ipaddress.ip_address(text), "scope_id", None)
+    except ValueError:
+        return _HOST.fullmatch(text) is not None
+    return scope is None or _INTERFACE.fullmatch(scope) is not None
+
+
+def split_server_address(text: str) -> tuple[str, int]:
+    """Split `s1.example.com:8310`, `10.0.0.1:8310` or `[fd00::1]:8310` into host and port. Raises: ValueError."""
+    host, port = split_host_port(text)
+    if is_ip(host):
+        return split_address(text)
+    if not is_host(host):
+        raise ValueError("has no address and no host's name before the port")
+    return host, port
+
+
+def is_srv_name(text: str) -> bool:
+    """Return whether this is a name of SRV records, such as `_coordd._tcp.example.com`."""
+    return text.startswith("_") and ":" not in text and "." in text and is_host(text)
+
+
+def with_port(text: str, port: int) -> str:
+    """Add a port to a host name or IP address that has none. A name of SRV records stays as it is."""
+    if is_srv_name(text):
+        return text
+    if is_ip(text):
+        return f"[{text}]:{port}" if ":" in text else f"{text}:{port}"
+    return text if ":" in text else f"{text}:{port}"
+
+
+SERVER_ADDRESS = Form(
+    "an address and port such as 10.0.0.1:8310, [fd00::1]:8310 or s1.example.com:8310", raised_by(split_server_address)
+)
+"""The address of one server."""
+SEED_ADDRESS = Form(
+    f"{SERVER_ADDRESS.text}, or the name of SRV records such as _coordd._tcp.example.com",
+    lambda text: None if is_srv_name(text) else SERVER_ADDRESS.find_fault(text),
+)
+"""The address of one or more servers. `coordd.resolver.hosts` finds the numeric addresses."""
+MEETING_PORT = 8312
+
+
+def split_seed(text: str) -> tuple[str, str]:
+    """Split an entry of `join` into the name of a server, or "" if that is unknown, and the address
+    at which servers meet. `s1`, `s1.example.com:8312` and `s1=10.0.0.1` all mean s1."""
+    name, sign, address = text.rpartition("=")
+    address = with_port(address, MEETING_PORT)
+    host = address.rpartition(":")[0]
+    if not sign and not is_ip(host.strip("[]")) and not is_srv_name(address):
+        name = host.partition(".")[0]
+    return name, address
+
+
+def _find_seed_fault(text: str) -> str | None:
+    name, address = split_seed(text)
+    return SEED_ADDRESS.find_fault(address) or (NAME.find_fault(name) if name or "=" in text else None)
+
+
+SEED = Form(
+    "a server's name such as s1 or s1.example.com, an address, or both as in s1=10.0.0.1:8312", _find_seed_fault
+)
+"""An entry of `join`."""
+HOST = Form(
+    "an IP address or a host's name",
+    lambda text: None if is_host(text) else "has another form",
+)
+TEXT = Form("a text that is not empty", lambda text: None if text else "is empty")
+PUBLIC_KEY = Form(
+    "a public key of 40 characters, as `coordctl keys generate` prints it",
+    _matches(r"[0-9A-Za-z.:+=^!/*?&<>()\[\]{}@%$#-]{40}"),
+)
+ELSEWHERE = Form(
+    "a joined datacenter, perhaps with another service there, such as dc2 or standby.web@dc2",
+    _matches(rf"(?=.{{1,511}}\Z)(([^@\s]+\.)?[^@.\s]+@)?{_LABEL}"),
+)
+
+
+def without_quotes(text: str) -> str:
+    """Return the text without one pair of quotes around the whole of it. `"a","b"` stays."""
+    quote = text[:1]
+    is_quoted = len(text) > 1 and quote in "\"'" and text[-1] == quote and quote not in text[1:-1]
+    return text[1:-1] if is_quoted else text

@@ -1,0 +1,245 @@
+"""Restoring an archive into a running cluster.
+
+The archive's rows become commands in the log, because the state must follow from the log on every
+server:
+
+1. `ClearRestore` empties the tables `restored_…`, some rows at a time. There is one beside each
+   table that an archive contains.
+2. `BeginRestore`, and one `RestoreRows` for each portion, fill them. Nobody sees these rows, and
+   the cluster keeps working.
+3. `FinishRestore` exchanges them for the real tables, in one command and however large they are.
+   If rows don't fit together, the command is refused and nothing changes.
+4. `ClearRestore` deletes the old rows (`server/leader/expiry.py`).
+
+A server does nothing else while it applies `FinishRestore`. To keep that short, the leader ends the
+sessions before it, in commands of their own (`ends_before`), and renews none until it has been
+applied. If the client that restores disappears, its rows are cleared after some minutes.
+
+Clients rely on it that time never runs backwards (rule 86). So some things are not taken from the
+archive:
+
+- Indexes never go back. Every restored row has the index of `BeginRestore` as its create and modify
+  index. Every topic has that of `FinishRestore`, and all watchers wake up.
+- All sessions end, and nobody else gets a lock or key before its holder must have noticed
+  (`sessions.py`). Sessions of the archive don't come back: their holders would believe that they
+  have locks that others can take. Below level 4 only the sessions of holders end, with their lock
+  delay, and those of the archive come back.
+- The clients of numbered writes, the position in the log, the list of servers, and which run of an
+  agent owns a node stay as they are.
+- Tokens and policies are only replaced by an archive with access control. Otherwise a restore could
+  open the cluster to everybody, or leave no token that may do anything.
+"""
+
+import sqlite3
+from typing import Any, NamedTuple
+
+from coordd.messages.archive import BeginRestore, ClearRestore, FinishRestore, RestoreRows
+from coordd.messages.command import Done, ExpireSessions
+from coordd.messages.entry import UNREADABLE
+from coordd.state.access.acl import keep_password_salt
+from coordd.state.backups import export
+from coordd.state.datacenters import datacenters, mirror
+from coordd.state.file.tables import Table
+from coordd.state.keys import mvcc
+from coordd.state.limits import Refused, check_name
+from coordd.state.locks import keys as lock_keys
+from coordd.state.locks import sessions
+from coordd.state.rows import Rows
+from coordd.state.schema import ACCESS_CONTROL, TABLES, RestoreRow
+from coordd.types import Term
+
+_UNDER_WAY, _FINISHED = "under way", "finished"
+_INDEXES = frozenset(("create_index", "modify_index"))
+_ROWS_AT_ONCE, _BYTES_AT_ONCE = 500, 1024 * 1024
+"""How much one command clears. All other requests wait for it, some 20 ms."""
+_ENDED_AT_ONCE = 100
+"""How many sessions one command ends. That takes some 10 ms, unless each of them holds many locks."""
+_OF_SESSIONS = frozenset(("sessions", "session_details", "session_owners"))
+"""Tables that an archive contains, but that are not restored from level 4 on."""
+_REFERENCES = tuple(
+    (name, one.facts.refers[0], other)
+    for other in TABLES
+    for name, one in TABLES.items()
+    if one.facts.refers and one.facts.refers[1] == other
+)
+"""Each row of the first table refers to a row of the last one by these columns. The order decides
+which error of an archive is reported."""
+_ARCHIVES_SINCE = 2
+"""Feature level of the commands that restore an archive."""
+
+
+class Leftovers(NamedTuple):
+    """Rows in the tables `restored_…`."""
+
+    restore: str
+    """Id of the restore that they are for; "" if it has ended."""
+    portions: int
+
+
+def begin(rows: Rows, command: BeginRestore) -> Done:
+    check_name("id of a restore", command.id, strict=True)
+    if command.info.feature_level > rows.feature_level:
+        raise Refused(
+            "conflict",
+            f"the archive is of feature level {command.info.feature_level}, the cluster is at {rows.feature_level}:"
+            " upgrade it first",
+        )
+    if any(table.count for table in rows.staged.values()):
+        raise Refused("busy", "there are still rows of an earlier restore: clear them first")
+    if command.info.cluster_id:
+        keep_password_salt(rows.staged["password_salts"], command.info.cluster_id)
+    rows.restores.put(RestoreRow(_UNDER_WAY, command.id, rows.index, 0, int(command.info.access_control)))
+    return Done(rows.index)
+
+
+def add(rows: Rows, command: RestoreRows) -> Done:
+    under_way = _under_way(rows, command.id, command.number)
+    try:
+        portion = export.decode(command.data)
+    except UNREADABLE as error:
+        raise Refused("invalid", "the portion can't be read") from error
+    if sum(len(found) for _, found in portion) > rows.limits.rows_for_one_command:
+        raise Refused("invalid", "too many rows in one portion")
+    fitted = [(name, [_fit(rows, name, row, under_way.begun) for row in found]) for name, found in portion]
+    for name, found in fitted:
+        for row in found:
+            rows.staged[name].put(row)
+    rows.restores.put(under_way._replace(portions=command.number + 1))
+    return Done(rows.index)
+
+
+def finish(rows: Rows, command: FinishRestore) -> Done:
+    under_way = _under_way(rows, command.id, command.portions)
+    with rows.all_or_nothing():
+        if rows.feature_level >= 4:
+            sessions.end_all(rows)
+        else:
+            sessions.end_holders(rows)
+        with datacenters.keeping_tokens(rows):
+            _exchange(rows, bool(under_way.access_control))
+        mvcc.begin_anew(rows)
+        mirror.after_restore(rows)
+        if rows.feature_level >= 4:
+            sessions.end_archived(rows)
+            lock_keys.keep_closed(rows)
+        _check_references(rows)
+        if under_way.access_control and not rows.acl_enabled:
+            rows.acl_enabled = rows.index
+        _wake_all(rows)
+        rows.restores.delete(_UNDER_WAY)
+        rows.restores.put(RestoreRow(_FINISHED, command.id, rows.index, command.portions, under_way.access_control))
+    return Done(rows.index)
+
+
+def ends_before(rows: Rows, command: FinishRestore, term: Term) -> list[ExpireSessions]:
+    """Return the commands that the leader of this term proposes before `FinishRestore`, so that it
+    finds few sessions to end. If `FinishRestore` would be refused there are none, so that nobody
+    loses a lock in vain."""
+    try:
+        under_way = _under_way(rows, command.id, command.portions)
+    except Refused:
+        return []
+    found = sessions.holders(rows) if _fits_together(rows, bool(under_way.access_control)) else []
+    groups = [tuple(found[at : at + _ENDED_AT_ONCE]) for at in range(0, len(found), _ENDED_AT_ONCE)]
+    return [ExpireSessions(term, group, early=rows.feature_level >= 4) for group in groups]
+
+
+def _fits_together(rows: Rows, access_control: bool) -> bool:
+    for name, key, other in _REFERENCES:
+        lost = f"WHERE ({key}) NOT IN (SELECT {key} FROM restored_{other}) LIMIT 1"  # noqa: S608
+        if _comes_back(rows, name, access_control) and rows.staged[name].column("1", lost):
+            return False
+    twins = "WHERE secret_sha256 <> '' GROUP BY secret_sha256 HAVING count(*) > 1 LIMIT 1"
+    return not access_control or not rows.staged["tokens"].column("1", twins)
+
+
+def clear(rows: Rows, command: ClearRestore) -> Done:
+    """Clear some of the rows that a restore has left. `ok` in the result says that there are more."""
+    under_way = rows.restores.get(_UNDER_WAY)
+    if under_way is not None and command.only not in (None, under_way.id):
+        return Done(rows.index, ok=False)
+    rows.restores.delete(_UNDER_WAY)
+    for table in rows.staged.values():
+        if table.count:
+            _clear_some(table)
+            break
+    return Done(rows.index, ok=any(table.count for table in rows.staged.values()))
+
+
+def _clear_some(table: Table[Any]) -> None:
+    room = _BYTES_AT_ONCE
+
+    def goes(row: tuple[Any, ...]) -> bool:
+        nonlocal room
+        has_room, room = room > 0, room - sum(len(value) for value in row if not isinstance(value, int))
+        return has_room
+
+    table.remove_first(goes, _ROWS_AT_ONCE)
+
+
+def leftovers(rows: Rows) -> Leftovers | None:
+    if not any(table.count for table in rows.staged.values()):
+        return None
+    under_way = rows.restores.get(_UNDER_WAY)
+    return Leftovers(under_way.id, under_way.portions) if under_way else Leftovers("", 0)
+
+
+def _comes_back(rows: Rows, table: str, access_control: bool) -> bool:
+    if table in _OF_SESSIONS:
+        return rows.feature_level < 4
+    return access_control or table not in ACCESS_CONTROL
+
+
+def _exchange(rows: Rows, access_control: bool) -> None:
+    for table in rows.tables:
+        twin = rows.staged.get(table.name)
+        if twin is None or not _comes_back(rows, table.name, access_control):
+            continue
+        if not (table.count or twin.count):
+            continue  # exchanging two empty tables takes as long as two large ones
+        if table.name not in ACCESS_CONTROL:
+            table.exchange(twin)
+            continue
+        try:
+            table.take(twin)
+        except sqlite3.IntegrityError as error:
+            raise Refused("invalid", "two rows of the archive exclude each other") from error
+
+
+def _under_way(rows: Rows, restore: str, portions: int) -> RestoreRow:
+    row = rows.restores.get(_UNDER_WAY)
+    if row is None or row.id != restore:
+        raise Refused("not-found", "no such restore is under way: another one may have taken its place")
+    if row.portions != portions:
+        raise Refused("conflict", f"{row.portions} portions of this restore are here, not {portions}")
+    return row
+
+
+def _fit(rows: Rows, name: str, row: tuple[Any, ...], index: int) -> Any:
+    """Convert a row of the archive to one of the table. Raises: Refused."""
+    table = rows.staged.get(name)
+    if table is None or TABLES[name].facts.since > max(_ARCHIVES_SINCE, rows.feature_level):
+        raise Refused("invalid", f"an archive holds no table {name[:64]!a}")
+    if reason := export.misfit(name, table.columns, row):
+        raise Refused("invalid", reason)
+    return table.row(
+        *(index if column in _INDEXES else value for column, value in zip(table.columns, row, strict=True))
+    )
+
+
+def _check_references(rows: Rows) -> None:
+    for name, key, other in _REFERENCES:
+        lost = f"SELECT 1 FROM {name} WHERE ({key}) NOT IN (SELECT {key} FROM {other}) LIMIT 1"  # noqa: S608
+        if rows.connection.execute(lost).fetchone():
+            raise Refused("invalid", f"a row of {name} in the archive belongs to nothing in {other}")
+
+
+def _wake_all(rows: Rows) -> None:
+    """Mark every topic as changed: "acl" wakes all watchers, the others the leader's timers."""
+    rows.topics.clear()
+    rows.topic_floor = rows.index
+    for kind in ("acl", "nodes", "services", "checks", "sessions"):
+        rows.touch(kind)
+    for table in (rows.sessions, rows.staged["sessions"]):  # the restored ones, and those that have ended
+        rows.changes.update(("session", str(session)) for session in table.column("id", "ORDER BY id"))
+    rows.due(rows.now)

@@ -1,0 +1,459 @@
+"""Copies prefixes from and for other datacenters: the commands and queries (`messages/mirror.py`)
+that run `mirror_rules.py` on the tables of the state.
+
+To follow, promote or unfollow needs operator:write and key:write for the whole prefix. The other
+datacenter needs key:read to copy. To take charge it needs key:write, and the token that proves who
+it is (`datacenters.itself`). A copied key is an ordinary key here: the rules of this datacenter
+decide who may read it (`state/queries.py`).
+
+One command changes at most `copying.KEYS_AT_ONCE` keys and a megabyte, unless a single write there
+has changed more. A part that arrives twice, or from an earlier leader, does not fit the position
+any more. One with a key outside the prefix, or that could not be written here, is refused as a
+whole, and the list shows why.
+"""
+
+from functools import cached_property
+from typing import Any
+
+import msgspec
+
+from coordd.access.authorizer import Authorizer
+from coordd.errors import CompactedError
+from coordd.messages import mirror as m
+from coordd.messages.command import Done, KvPut
+from coordd.messages.groups import MoveKeys
+from coordd.messages.keyspace import KvEvent, KvEvents, ListKvEvents, SetHistory, prefix_end
+from coordd.messages.query import KvList
+from coordd.state import groups
+from coordd.state.access.permissions import Moving, Permission, Permissions
+from coordd.state.datacenters import datacenters, mirror_rules
+from coordd.state.datacenters.mirror_rules import Held
+from coordd.state.datacenters.schema import AsideRow, CopyDoubtRow, CopyRow
+from coordd.state.file.tables import READ_AT_ONCE
+from coordd.state.keys import kv, mvcc, mvcc_reads
+from coordd.state.keys.mvcc import position
+from coordd.state.keys.mvcc_reads import PAIR_BYTES
+from coordd.state.keys.ranges import keys_within
+from coordd.state.keys.schema import KvRow
+from coordd.state.limits import Refused, check_name, check_text
+from coordd.state.rows import Rows
+from coordd.state.topics import KV
+
+MOST_COPIES = 64
+_LONGEST_NAME = 256
+_PAGE_BYTES, _MOST_BYTES = 1 << 20, 4 << 20
+"""Size of a page, and of the changes of one revision that come together. No write is larger, unless
+it deletes thousands of keys with very long names."""
+_SHOWN_ASIDE, _COUNTED_ASIDE = 1_000, 10_000
+_TOPIC = "copies"
+
+
+def lineage(rows: Rows) -> str:
+    """Return the name for the life of this cluster's revisions."""
+    return f"{rows.cluster_id()}:{rows.restored_at}"
+
+
+# --- the side that follows --------------------------------------------------------------------------------------------
+
+
+class _Here:
+    """The keys that are copied, or replaced by a copy. From level 10 on, those that end with a session
+    of this side are not among them: they stay until then, because the other side has none of them."""
+
+    def __init__(self, rows: Rows, prefix: str, now: int = 0) -> None:
+        self._rows = rows
+        self._prefix = prefix
+        self.index = rows.index
+        self.now = now or rows.now
+
+    @cached_property
+    def _ending(self) -> frozenset[str]:
+        if self._rows.feature_level < 10:
+            return frozenset()
+        where, bounds, _ = keys_within(self._rows, self._prefix, prefix_end(self._prefix))
+        held = self._rows.look(f"SELECT key, session FROM kv WHERE session <> '' AND {where}", bounds)  # noqa: S608
+        return frozenset(key for key, session in held if not kv.lasts(self._rows, key, session))
+
+    def count(self) -> int:
+        where, bounds, _ = keys_within(self._rows, self._prefix, prefix_end(self._prefix), self._rows.kv)
+        return self._rows.kv.scalar("count(*)", f"WHERE {where}", bounds) - len(self._ending)
+
+    def get(self, key: str) -> Held | None:
+        row = self._rows.kv.get(key)
+        if row is None or (self._rows.feature_level >= 10 and not kv.lasts(self._rows, key, row.session)):
+            return None
+        return Held(row.value, kv.unsigned(row.flags), row.modify_index)
+
+    def deleted_at(self, key: str) -> int:
+        gone = self._rows.topics.get(KV, key)
+        return gone.modify_index if gone is not None else 0
+
+    def put(self, key: str, value: bytes, flags: int) -> None:
+        old = self._rows.kv.get(key)
+        if self._rows.feature_level >= 11 and old is not None and old.value != value and self.get(key) is None:
+            # A key that expires with a session or lease is never mirrored, so only this side has its value.
+            self.set_aside(key, Held(old.value, kv.unsigned(old.flags), old.modify_index))
+        kv.write(self._rows, KvPut(key, value, flags), old, "", 0)
+
+    def remove(self, key: str) -> None:
+        kv.remove(self._rows, key)
+
+    def between(self, first: str, end: str | None, most: int) -> list[str]:
+        end = prefix_end(self._prefix) if end is None else end
+        where, bounds, in_order = keys_within(self._rows, first, end, self._rows.kv)
+        tail = f"WHERE {where} ORDER BY {in_order} LIMIT ?"
+        found = self._rows.kv.column("key", tail, (*bounds, most + len(self._ending)))
+        return [str(key) for key in found if key not in self._ending][:most]
+
+    def set_aside(self, key: str, held: Held | None) -> None:
+        at = held.modify_index if held is not None else self.deleted_at(key)
+        value, flags = (held.value, held.flags) if held is not None else (b"", 0)
+        self._rows.kept_aside.put(AsideRow(key, at, int(held is None), kv.signed(flags), value))
+
+    def doubts(self, most: int) -> list[str]:
+        tail = "WHERE prefix = ? ORDER BY key LIMIT ?"
+        return [str(key) for key in self._rows.copy_doubts.column("key", tail, (self._prefix, most))]
+
+    def doubt_count(self) -> int:
+        return self._rows.copy_doubts.scalar("count(*)", "WHERE prefix = ?", (self._prefix,))
+
+    def doubt(self, key: str) -> None:
+        self._rows.copy_doubts.put(CopyDoubtRow(self._prefix, key))
+
+    def settle(self, key: str) -> None:
+        if self._rows.copy_doubts.count:
+            self._rows.copy_doubts.delete(self._prefix, key)
+
+
+def _keep(rows: Rows, copy: CopyRow) -> None:
+    rows.copies.put(copy)
+    rows.forget_places()
+    rows.touch(_TOPIC)
+
+
+def _need(rows: Rows, prefix: str) -> CopyRow:
+    copy = rows.copies.get(prefix)
+    if copy is None:
+        raise Refused("not-found", f"no datacenter is followed for the prefix {prefix[:64]!a}")
+    return copy
+
+
+def _demand_room(rows: Rows, prefix: str) -> None:
+    check_text("prefix", prefix, rows.limits.key_bytes)
+    if "\0" in prefix:
+        raise Refused("invalid", "a prefix has no NUL")
+    if rows.copies.get(prefix) is None and rows.copies.count >= MOST_COPIES:
+        raise Refused("busy", f"at most {MOST_COPIES} prefixes can be followed")
+    if other := mirror_rules.overlapping(prefix, map(str, rows.copies.column("prefix", "ORDER BY prefix"))):
+        raise Refused("conflict", f"{other[:64]!a} has to do with another datacenter already, and overlaps")
+
+
+def follow(rows: Rows, command: m.FollowKeys) -> Done:
+    if rows.datacenters.get(command.source) is None:
+        raise Refused("not-found", f"no datacenter {command.source[:64]!a} is joined")
+    _demand_room(rows, command.prefix)
+    epoch = groups.known_epoch(rows, command.prefix, command.source)
+    here, copy = _Here(rows, command.prefix), rows.copies.get(command.prefix)
+    if copy is None:
+        new = mirror_rules.begun(command.prefix, command.source, here)
+        _keep(rows, new._replace(agreed=int(command.deletions), epoch=epoch))
+        return Done(rows.index)
+    if copy.in_charge:
+        raise Refused("conflict", f"{command.prefix[:64]!a} is written here: promote it in {copy.peer[:64]!a}")
+    if copy.peer != command.source:
+        raise Refused("conflict", f"{command.prefix[:64]!a} follows {copy.peer[:64]!a}: unfollow it first")
+    _keep(rows, mirror_rules.resumed(copy, here, deletions=command.deletions))
+    return Done(rows.index)
+
+
+def begins(rows: Rows, command: m.FollowKeys) -> bool:
+    """Return whether the prefix of a joined datacenter is followed from now on. Keys that move to a
+    group or back are no longer written here anyway."""
+    is_joined = rows.datacenters.get(command.source) is not None and not groups.are_together(rows, command.source)
+    return is_joined and rows.copies.get(command.prefix) is None
+
+
+def promote(rows: Rows, command: m.PromoteKeys) -> Done:
+    copy = _need(rows, command.prefix)
+    if groups.are_together(rows, copy.peer):  # it would be believed to have everything
+        raise Refused("conflict", f"{copy.peer[:64]} must hand the keys over: move them there")
+    new = mirror_rules.promoted(copy, rows.cluster_id(), incomplete=command.incomplete)
+    if rows.feature_level >= 9:  # the other side follows the history
+        mvcc.configure(rows, SetHistory(first_use=True))
+    _keep(rows, new)
+    return Done(rows.index)
+
+
+def unfollow(rows: Rows, command: m.UnfollowKeys) -> Done:
+    copy = _need(rows, command.prefix)
+    if copy.in_charge and groups.are_together(rows, copy.peer):
+        raise Refused("conflict", f"{copy.peer[:64]} has not let go of the keys yet: that ends by itself")
+    doubts = _Here(rows, command.prefix).doubts(rows.portion + 1)
+    for key in doubts[: rows.portion]:
+        rows.copy_doubts.delete(command.prefix, key)
+    if len(doubts) > rows.portion:
+        _keep(rows, copy._replace(stopped="it is being unfollowed: repeat that"))
+        return Done(rows.index, ok=False)
+    rows.copies.delete(command.prefix)
+    rows.forget_places()
+    rows.touch(_TOPIC)
+    return Done(rows.index)
+
+
+def yield_keys(rows: Rows, command: m.YieldKeys) -> Done:
+    if rows.datacenters.get(command.to) is None:
+        raise Refused("not-found", f"no datacenter {command.to[:64]!a} is joined")
+    check_name("cluster", command.holder)
+    check_text("lineage", command.lineage)
+    if groups.are_together(rows, command.to):
+        return _given_up(rows, command)
+    groups.demand_here(rows, KvList(command.prefix))
+    _demand_room(rows, command.prefix)
+    old = rows.copies.get(command.prefix)
+    here = _Here(rows, command.prefix)
+    new = mirror_rules.yielded(old, command, lineage(rows), here, asks=rows.feature_level < 10)
+    if new is not None and new != old:
+        _keep(rows, new)
+    return Done(rows.index, ok=new is not None)
+
+
+def _given_up(rows: Rows, command: m.YieldKeys) -> Done:
+    """Delete what another cluster on the same servers is in charge of now, in portions. `version`
+    in the result is 1 while there is more, and 2 when nothing is left."""
+    if not groups.note_taken(rows, command):
+        return Done(rows.index, ok=False)
+    known = rows.copies.get(command.prefix)
+    if known is not None and not known.in_charge:
+        return Done(rows.index, version=2)  # the keys are on their way back already
+    found = _Here(rows, command.prefix).between(command.prefix, None, rows.portion + 1)
+    for key in found[: rows.portion]:
+        kv.remove(rows, key, moved=True)
+    if len(found) > rows.portion:
+        return Done(rows.index, version=1)
+    groups.note_emptied(rows, command.prefix)
+    return Done(rows.index, version=2)
+
+
+def copy_keys(rows: Rows, command: m.CopyKeys) -> Done:
+    copy = rows.copies.get(command.prefix)
+    if copy is None or copy.peer != command.source:
+        return Done(rows.index, ok=False)
+    if command.part is None:
+        heard_at = copy.heard_at if command.trouble else command.at
+        _keep(rows, copy._replace(trouble=command.trouble[: m.MOST_TROUBLE], heard_at=heard_at))
+        return Done(rows.index)
+    if fault := _fault_of(rows, command.prefix, command.part):
+        _keep(rows, copy._replace(trouble=fault))
+        return Done(rows.index, ok=False)
+    cluster = rows.cluster_id() if groups.are_together(rows, command.source) else ""
+    new = mirror_rules.take(copy, command.part, _Here(rows, command.prefix, command.at), cluster)
+    if new is not None:
+        _keep(rows, new)
+        if new.in_charge:
+            groups.arrived(rows, command.prefix, new.epoch)
+    return Done(rows.index, ok=new is not None)
+
+
+def _fault_of(rows: Rows, prefix: str, part: m.CopyPart) -> str:
+    if max(len(part.holder), len(part.to.lineage)) > _LONGEST_NAME:
+        return "the answer from there makes no sense"
+    for change in part.changes:
+        if not change.key.startswith(prefix):
+            return f"{change.key[:64]!a} came, which is not below the prefix"
+        if not 0 <= change.flags < 1 << 64:
+            return "flags came that are no unsigned 64-bit integer"
+        try:
+            kv.check_pair(rows, change.key, change.value or b"", kv.max_large_value(rows))
+        except Refused as refused:
+            return refused.text
+    return ""
+
+
+def after_restore(rows: Rows) -> None:
+    """Compare everything with the other side, after a restore has replaced all keys."""
+    for copy in rows.copies.select("ORDER BY prefix"):
+        _keep(rows, mirror_rules.restored(copy, _Here(rows, copy.prefix)))
+
+
+def forget_aside(rows: Rows, command: m.ForgetAside) -> Done:
+    where, bounds, _ = keys_within(rows, command.prefix, prefix_end(command.prefix))
+    found = rows.kept_aside.select(f"WHERE {where} ORDER BY key, modify_index LIMIT ?", (*bounds, rows.portion + 1))
+    for row in found[: rows.portion]:
+        rows.kept_aside.delete(row.key, row.modify_index)
+    rows.touch(_TOPIC)
+    return Done(rows.index, ok=len(found) <= rows.portion)
+
+
+# --- the side in charge -----------------------------------------------------------------------------------------------
+
+
+class _There:
+    def __init__(self, rows: Rows, prefix: str) -> None:
+        self._rows = rows
+        self._prefix = prefix
+        self._at = position(rows)
+        self._read: dict[m.CopiedTo, KvEvents] = {}
+        self.lineage = lineage(rows)
+
+    def _stamp(self, revision: int) -> int:
+        """Return the time of a revision's first change, or 0 if it is not known."""
+        found = self._rows.look("SELECT time FROM key_events WHERE revision = ? LIMIT 1", (revision,))
+        return int(found[0][0]) if found else 0
+
+    def latest(self) -> m.CopiedTo:
+        return m.CopiedTo(self.lineage, self._at.revision, stamp=self._stamp(self._at.revision))
+
+    def has_had(self, after: m.CopiedTo) -> bool:
+        if not after.revision or after.revision < self._at.begins:
+            return True
+        return after.revision <= self._at.revision and self._stamp(after.revision) == after.stamp
+
+    def keeps(self, after: m.CopiedTo) -> bool:
+        try:
+            self._events(after)
+        except CompactedError:
+            return False
+        return True
+
+    def _events(self, after: m.CopiedTo) -> KvEvents:
+        """Return the next changes of what is copied. All those of one revision come together. The
+        answer is kept, because a part asks for it twice."""
+        if after not in self._read:
+            self._read[after] = self._events_anew(after)
+        return self._read[after]
+
+    def _events_anew(self, after: m.CopiedTo) -> KvEvents:
+        end = prefix_end(self._prefix) if after.scanned else after.upto
+        if not after.scanned and after.upto == self._prefix:
+            return KvEvents((), after.revision, after.place)  # nothing is copied yet
+        found = self._page(end, after.revision, after.place)
+        events, size = found.events, 0
+        while found.more and found.place and events and events[0].revision == found.revision and size < _MOST_BYTES:
+            size += sum(len(event.pair.key) + len(event.pair.value) for event in found.events)
+            found = self._page(end, found.revision, found.place)
+            events += found.events
+        return msgspec.structs.replace(found, events=events)
+
+    def _page(self, end: str, revision: int, place: int) -> KvEvents:
+        return mvcc_reads.events(self._rows, ListKvEvents(self._prefix, end, revision, place), *_WITH_ALL_RIGHTS)
+
+    def changes(self, after: m.CopiedTo) -> tuple[tuple[m.CopiedKey, ...], m.CopiedTo, bool]:
+        found = self._events(after)
+        events, revision, place = found.events, found.revision, found.place
+        if found.more and place and events and events[0].revision != revision:
+            events = tuple(event for event in events if event.revision != revision)  # more of it may follow
+            revision, place = events[-1].revision, 0
+        last = {event.pair.key: event for event in events}
+        changes = tuple(self._changed(event) for event in last.values())
+        stamp = self._stamp(revision) if revision != after.revision else after.stamp
+        return changes, m.CopiedTo(self.lineage, revision, place, stamp, after.upto, after.scanned), found.more
+
+    def _changed(self, event: KvEvent) -> m.CopiedKey:
+        """Return a change as the other side gets it. What ends with a session here would never end
+        there, so a key that a process has taken is deleted."""
+        pair = event.pair
+        gone = event.deleted or not kv.lasts(self._rows, pair.key, pair.session)
+        return m.CopiedKey(pair.key, None if gone else pair.value, pair.flags)
+
+    def page(self, first: str) -> tuple[tuple[m.CopiedKey, ...], str | None]:
+        rows, most = self._rows, mirror_rules.KEYS_AT_ONCE
+        where, bounds, in_order = keys_within(rows, first, prefix_end(self._prefix), rows.kv)
+        found = rows.look(
+            f"SELECT key, length(value) FROM kv WHERE {where} ORDER BY {in_order} LIMIT ?",  # noqa: S608
+            (*bounds, most + 1),
+        )
+        room, shown = _PAGE_BYTES, list[KvRow]()
+        for number, (key, size) in enumerate(found[:most]):
+            room -= size + PAIR_BYTES
+            if room < 0 and shown:
+                break
+            if number % READ_AT_ONCE == 0:
+                rows.kv.read_ahead(one for one, _ in found[number : number + READ_AT_ONCE])
+            row = rows.kv.need(key)
+            shown.append(row)
+        following = str(found[len(shown)][0]) if len(found) > len(shown) else None
+        lasting = (row for row in shown if kv.lasts(rows, row.key, row.session))
+        return tuple(m.CopiedKey(row.key, row.value, kv.unsigned(row.flags)) for row in lasting), following
+
+
+_WITH_ALL_RIGHTS: Any = (None, "")
+"""The authorizer and accessor of a question whose rights were checked."""
+
+
+def read(rows: Rows, query: m.ReadCopy, authorizer: Authorizer, accessor: str) -> m.CopyPart:
+    prefix = query.prefix
+    for copy in rows.copies.select("WHERE in_charge = 0 ORDER BY prefix"):
+        if copy.prefix.startswith(prefix) or prefix.startswith(copy.prefix):
+            raise Refused(
+                "conflict", f"{copy.prefix[:64]!a} is a copy here: datacenter {copy.peer[:64]!a} is in charge"
+            )
+    known, moved = rows.copies.get(prefix), groups.epoch_of(rows, prefix)
+    epoch, holder = moved or ((known.epoch, known.holder) if known is not None else (0, ""))
+    return mirror_rules.next_part(prefix, query.after, epoch, holder, _There(rows, prefix))
+
+
+# --- what people see --------------------------------------------------------------------------------------------------
+
+
+def copies_prefix(rows: Rows, query: m.ReadCopy) -> Permissions:
+    return (Moving("key", query.prefix, "read", prefix=True),)
+
+
+def yields_prefix(rows: Rows, command: m.YieldKeys) -> Permissions:
+    """Return what it takes to say that another cluster is in charge: it must say so itself, and be
+    allowed to write the keys."""
+    kind = Moving if groups.are_together(rows, command.to) else Permission
+    return (kind("key", command.prefix, "write", prefix=True), datacenters.itself(rows, command.to))
+
+
+def operates_prefix(
+    rows: Rows, command: m.FollowKeys | m.PromoteKeys | m.UnfollowKeys | m.ForgetAside | MoveKeys
+) -> Permissions:
+    return (Permission("key", command.prefix, "write", prefix=True), Permission("operator", "", "write"))
+
+
+def listed(rows: Rows, query: m.ListCopies, authorizer: Authorizer, accessor: str) -> m.Copies:
+    only = "" if query.prefix is None else "WHERE prefix = ? "
+    found = rows.copies.select(f"{only}ORDER BY prefix", () if query.prefix is None else (query.prefix,))
+    seen = [row for row in found if Permission("key", row.prefix, "read", prefix=True).granted(authorizer)]
+    return m.Copies(tuple(_shown(rows, row) for row in seen))
+
+
+def _shown(rows: Rows, row: CopyRow) -> m.CopyInfo:
+    where, bounds, _ = keys_within(rows, row.prefix, prefix_end(row.prefix))
+    peer = rows.datacenters.get(row.peer)
+    tells = mirror_rules.claim(row, peer.known_as, lineage(rows)) if row.in_charge and peer is not None else None
+    if tells is not None and groups.are_together(rows, row.peer):  # this cluster may have been founded anew since
+        tells = msgspec.structs.replace(tells, holder=rows.cluster_id())
+    return m.CopyInfo(
+        row.prefix,
+        row.peer,
+        bool(row.in_charge),
+        row.epoch,
+        mirror_rules.position(row),
+        bool(row.whole),
+        row.stopped,
+        row.trouble,
+        row.heard_at,
+        row.current_at,
+        len(rows.kept_aside.column("1", f"WHERE {where} LIMIT {_COUNTED_ASIDE}", bounds)),
+        tells,
+        datacenters.may_copy(rows, row.peer, row.prefix),
+    )
+
+
+def aside(rows: Rows, query: m.ListAside, authorizer: Authorizer, accessor: str) -> m.Aside:
+    where, bounds, _ = keys_within(rows, query.prefix, prefix_end(query.prefix))
+    tail = f"WHERE {where} AND key > ? ORDER BY key, modify_index LIMIT ?"
+    found = rows.kept_aside.select(tail, (*bounds, query.after, _SHOWN_ASIDE + 1))
+    room, shown = _PAGE_BYTES, list[AsideRow]()
+    for row in found[:_SHOWN_ASIDE]:
+        room -= len(row.value) + PAIR_BYTES
+        if room < 0 and shown and shown[-1].key != row.key:
+            break
+        shown.append(row)
+    keys = (
+        m.AsideKey(row.key, None if row.deleted else row.value, kv.unsigned(row.flags), row.modify_index)
+        for row in shown
+    )
+    return m.Aside(tuple(keys), len(shown) < len(found))

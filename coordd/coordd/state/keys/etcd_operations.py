@@ -1,0 +1,337 @@
+"""Reads and changes of keys with etcd's semantics (`messages/keyspace.py`).
+
+An operation first decides which branches of a transaction are taken, and checks that everything in
+them is possible. Then it makes the changes. So one that is refused has changed nothing.
+
+Types are compared with `is`, because `isinstance` takes ten times as long for a Struct of another
+type.
+"""
+
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain
+from operator import eq, gt, lt, ne
+from typing import Any, NamedTuple, TypeAlias, final
+
+from coordd.access.authorizer import Authorizer
+from coordd.messages.command import KvPut
+from coordd.messages.keyspace import (
+    MOST_OPERATIONS,
+    READ_FROM_HISTORY,
+    Choice,
+    Chosen,
+    Compare,
+    Deleted,
+    DeleteRange,
+    KvChange,
+    KvOutcome,
+    KvRead,
+    Operation,
+    OperationResult,
+    Put,
+    PutDone,
+    ReadRange,
+    parts,
+)
+from coordd.state import views
+from coordd.state.datacenters.read_only import demand_own, demand_own_range
+from coordd.state.keys import kv
+from coordd.state.keys.mvcc import position
+from coordd.state.keys.mvcc_reads import PAIR_BYTES, Room, check_revision, read_range
+from coordd.state.keys.ranges import is_within, keys_within
+from coordd.state.keys.schema import KvRow
+from coordd.state.limits import Refused
+from coordd.state.locks import wait_queue as lock_waits
+from coordd.state.rows import Rows
+from coordd.state.topics import Topic, topic_to_watch
+from coordd.types import Index
+
+_MOST_IN_ALL = 1024
+"""How many operations and comparisons all branches may have."""
+_MAX_DEPTH, _MAX_DEPTH_BELOW_11 = 64, 8
+"""How deep transactions may be nested. The limit stays well within Python's recursion limit."""
+_MOST_PREVIOUS_BYTES = 4 << 20
+_MOST_LOOKED_AT = 100_000
+"""Keys, and events of old revisions, in a transaction's ranges: up to 0.3 s of reading."""
+_MOST_COMPARED_BYTES, _MOST_REPLACED_BYTES = 64 << 20, 256 << 20
+"""Size of the values that one operation compares or sorts by, and of those that it replaces."""
+_MOST_PASSED_BYTES = 1 << 30
+"""Size of the values in all ranges of a transaction. To find their ends takes SQLite up to 1 s."""
+_COLUMNS: dict[str, tuple[str, int | str | None]] = {
+    "version": ("version", 0),
+    "create": ("create_index", 0),
+    "modify": ("modify_index", 0),
+    "value": ("value", None),
+    "lease": ("session", ""),
+}
+"""The column of each attribute, and what counts for a missing key. With None a comparison is false."""
+_READING = frozenset((ReadRange, Compare))
+_OPERATORS: dict[str, Callable[[Any, Any], Any]] = {"=": eq, "!=": ne, ">": gt, "<": lt}
+
+
+@final
+class _Taken(NamedTuple):
+    succeeded: bool
+    operations: tuple["_Step", ...]
+
+
+_Step: TypeAlias = ReadRange | Put | DeleteRange | _Taken
+_Ranges: TypeAlias = list[tuple[str, str | None]]
+
+
+def change(rows: Rows, command: KvChange) -> KvOutcome:
+    return _run_whole(rows, command.operation, rows.index)
+
+
+def read(rows: Rows, query: KvRead, authorizer: Authorizer, accessor: str) -> KvOutcome:
+    if not only_reads(query.operation):
+        raise Refused("invalid", "an operation that changes something must be sent as a command")
+    return _run_whole(rows, query.operation, 0)
+
+
+def _run_whole(rows: Rows, operation: Operation, index: Index) -> KvOutcome:
+    before = position(rows).revision
+    _check_form(rows, operation)
+    if type(operation) is Choice or _compares_values(operation):
+        _check_work(rows, operation)
+    step = _resolved(rows, operation)
+    leaves = list(_leaves(step))
+    _demand_possible(rows, leaves)
+    result = _run(rows, step, Room())
+    after = position(rows).revision
+    if type(step) is _Taken and after != before and type(leaves[0]) is not Put and rows.feature_level >= 11:
+        return KvOutcome(index, after, result, before)
+    return KvOutcome(index, after, result)
+
+
+# --- the form -----------------------------------------------------------------------------------------------------------
+
+
+def topics(operation: Operation) -> tuple[Topic, ...]:
+    return tuple(sorted({topic_to_watch(one.key, one.end) for one in parts(operation) if type(one) is not Put}))
+
+
+def only_reads(operation: Operation) -> bool:
+    return _READING.issuperset(map(type, parts(operation)))
+
+
+def only_deletes(operation: Operation) -> bool:
+    return Put not in map(type, parts(operation))
+
+
+def _check_form(rows: Rows, operation: Operation) -> None:
+    """Raises: Refused if a transaction is too large or too deep, or could change a key twice."""
+    if type(operation) is Choice:
+        _check_depth(operation, 1, _MAX_DEPTH if rows.feature_level >= 11 else _MAX_DEPTH_BELOW_11)
+        if len(parts(operation)) > _MOST_IN_ALL:
+            raise Refused("invalid", f"a transaction has at most {_MOST_IN_ALL} operations and comparisons in all")
+        _changed(rows, operation)
+
+
+def _check_work(rows: Rows, operation: Operation) -> None:
+    """Raises: Refused if the ranges are too large, whichever branch will be taken."""
+    keys, size, passed = _MOST_LOOKED_AT, _MOST_COMPARED_BYTES, _MOST_PASSED_BYTES
+    for one in parts(operation):
+        if type(one) is Put:
+            continue
+        tables = ["kv"] if one.end is not None or _compares_values(one) else []
+        if type(one) is ReadRange and one.revision:
+            tables.append("key_events")
+        if not tables:
+            continue
+        where, bounds, _ = keys_within(rows, one.key, one.end, rows.kv)
+        for table in tables:
+            sql = f"SELECT count(*), total(size) FROM (SELECT length(value) AS size FROM {table} WHERE {where} LIMIT ?)"  # noqa: S608
+            ((count, found),) = rows.look(sql, (*bounds, keys + 1 if type(operation) is Choice else -1))
+            keys -= count if one.end is not None or table != "kv" else 0
+            size -= found if rows.feature_level >= 7 and (type(one) is Compare or _compares_values(one)) else 0
+            if keys < 0 and type(operation) is Choice:
+                raise Refused(
+                    "invalid",
+                    f"the ranges of a transaction have more than {_MOST_LOOKED_AT} keys in all: read them one by one",
+                )
+            if size < 0:
+                raise Refused(
+                    "invalid", f"more than {_MOST_COMPARED_BYTES >> 20} MiB would be compared: ask for less at once"
+                )
+            passed -= found if rows.feature_level >= 7 else 0
+            if passed < 0 and type(operation) is Choice:
+                raise Refused(
+                    "invalid",
+                    f"the ranges of a transaction have more than {_MOST_PASSED_BYTES >> 20} MiB in all: read them one by one",
+                )
+
+
+def _compares_values(one: Operation | Compare) -> bool:
+    return (type(one) is Compare and one.attribute == "value") or (type(one) is ReadRange and one.by == "value")
+
+
+def _check_depth(choice: Choice, depth: int, max_depth: int) -> None:
+    if max(map(len, (choice.compare, choice.success, choice.failure))) > MOST_OPERATIONS:
+        raise Refused("invalid", f"more than {MOST_OPERATIONS} operations or comparisons in one list of a transaction")
+    if depth > max_depth:
+        raise Refused("invalid", f"more than {max_depth} transactions inside each other")
+    for one in chain(choice.success, choice.failure):
+        if type(one) is Choice:
+            _check_depth(one, depth + 1, max_depth)
+
+
+def _changed(rows: Rows, operation: Operation) -> tuple[set[str], _Ranges]:
+    """Return the keys that may be put, and the ranges that may be deleted. Raises: Refused if a key
+    could be changed twice in one run."""
+    if type(operation) is Choice:
+        (puts, ranges), (others, more) = (
+            _changed_by_all(rows, branch) for branch in (operation.success, operation.failure)
+        )
+        return puts | others, ranges + more
+    if type(operation) is Put:
+        return {operation.key}, []
+    return set(), [(operation.key, operation.end)] if type(operation) is DeleteRange else []
+
+
+def _changed_by_all(rows: Rows, operations: Iterable[Operation]) -> tuple[set[str], _Ranges]:
+    puts, ranges = set[str](), _Ranges()
+    for operation in operations:
+        new, deleted = _changed(rows, operation)
+        if (puts or ranges) and (twice := puts & new or _within(rows, new, ranges) or _within(rows, puts, deleted)):
+            raise Refused("invalid", f"duplicate key in a transaction: {min(twice)[:64]!a}")
+        puts |= new
+        ranges += deleted
+    return puts, ranges
+
+
+def _within(rows: Rows, keys: set[str], ranges: _Ranges) -> set[str]:
+    return {key for key in keys for first, end in ranges if is_within(rows, key, first, end)}
+
+
+# --- before the first change --------------------------------------------------------------------------------------------
+
+
+def _resolved(rows: Rows, operation: Operation) -> _Step:
+    if type(operation) is not Choice:
+        return operation
+    succeeded = all(_holds(rows, compare) for compare in operation.compare)
+    taken = operation.success if succeeded else operation.failure
+    return _Taken(succeeded, tuple(_resolved(rows, one) for one in taken))
+
+
+def _holds(rows: Rows, compare: Compare) -> bool:
+    """Return whether a comparison holds. For a range it must hold for each key."""
+    column, missing = _COLUMNS[compare.attribute]
+    others: dict[str, bytes | str] = {"value": compare.value, "lease": compare.lease}
+    against = others.get(compare.attribute, compare.number)
+    holds = _OPERATORS[compare.operator]
+    if compare.end is None:
+        row = rows.kv.get(compare.key)
+        if row is not None:
+            return bool(holds(getattr(row, column), against))
+    else:
+        where, bounds, _ = keys_within(rows, compare.key, compare.end, rows.kv)
+        sql = f"SELECT count(*), total({column} {compare.operator} ?) FROM kv WHERE {where}"  # noqa: S608
+        ((count, fitting),) = rows.look(sql, (against, *bounds))
+        if count:
+            return bool(count == fitting)
+    return missing is not None and bool(holds(missing, against))
+
+
+def _leaves(step: _Step) -> Iterator[ReadRange | Put | DeleteRange]:
+    if type(step) is _Taken:
+        for one in step.operations:
+            yield from _leaves(one)
+    else:
+        yield step
+
+
+def _demand_possible(rows: Rows, operations: list[ReadRange | Put | DeleteRange]) -> None:
+    """Raises: Refused if one of the operations is impossible, or if they change or return too much."""
+    attached: dict[str, int] = {}
+    deleted = shown = replaced = 0
+    for one in operations:
+        if type(one) is ReadRange:
+            check_revision(position(rows), one.revision)
+            continue
+        if type(one) is Put:
+            old = _check_put(rows, one)
+            size = len(old.value) if old is not None else 0
+            shown += size if one.previous else 0
+            _check_replaced(rows, replaced := replaced + size)
+            if one.lease and (old is None or old.session != one.lease):
+                attached[one.lease] = attached.get(one.lease, 0) + 1
+            continue
+        demand_own_range(rows, one.key, one.end)
+        where, bounds, _ = keys_within(rows, one.key, one.end, rows.kv)
+        deleted += rows.kv.scalar("count(*)", f"WHERE {where}", bounds)
+        if one.previous:
+            key_size = "length(CAST(key AS BLOB))" if rows.feature_level >= 11 else "0"
+            shown += rows.kv.scalar(f"sum(length(value) + {key_size} + {PAIR_BYTES})", f"WHERE {where}", bounds)
+        _check_replaced(rows, replaced := replaced + rows.kv.scalar("sum(length(value))", f"WHERE {where}", bounds))
+    for lease, more in attached.items():
+        kv.check_held(rows, lease, more)
+    limit = rows.limits.keys_deleted_at_once if rows.feature_level >= 11 else rows.limits.rows_for_one_command
+    if deleted > limit:
+        raise Refused("invalid", f"more than {limit} keys: delete them in smaller parts")
+    if shown > _MOST_PREVIOUS_BYTES:
+        stays_readable = rows.feature_level >= 11 and shown <= position(rows).keep_bytes // 2
+        hint = f"; {READ_FROM_HISTORY}" if stays_readable else ""
+        raise Refused("invalid", f"the previous values have more than {_MOST_PREVIOUS_BYTES >> 20} MiB{hint}")
+
+
+def _check_replaced(rows: Rows, size: int) -> None:
+    if size > _MOST_REPLACED_BYTES and rows.feature_level >= 7:
+        raise Refused(
+            "invalid", f"the values there have more than {_MOST_REPLACED_BYTES >> 20} MiB: change them in smaller parts"
+        )
+
+
+def _check_put(rows: Rows, put: Put) -> KvRow | None:
+    """Return the row that a put will replace, or None. Raises: Refused if the put is impossible."""
+    kv.check_pair(rows, put.key, put.value or b"", kv.max_large_value(rows))
+    demand_own(rows, put.key)
+    old = rows.kv.get(put.key)
+    if old is None and (put.value is None or put.lease is None):
+        raise Refused("not-found", f"key {put.key[:64]!a} does not exist: it has neither value nor lease to keep")
+    if put.lease:
+        session = rows.sessions.get(put.lease)
+        if session is None or session.behavior != "delete":
+            raise Refused("not-found", f"lease {put.lease[:64]!a} does not exist")
+        if _is_locked(rows, old) or not lock_waits.may_take_key(rows, put.key, put.lease):
+            raise Refused("conflict", f"key {put.key[:64]!a} is locked by another session")
+    return old
+
+
+def _is_locked(rows: Rows, row: KvRow | None) -> bool:
+    """Return whether the key is locked by a session that is no lease."""
+    session = rows.sessions.get(row.session) if row is not None and row.session else None
+    return session is not None and session.behavior != "delete"
+
+
+# --- changes ------------------------------------------------------------------------------------------------------------
+
+
+def _run(rows: Rows, step: _Step, room: Room) -> OperationResult:
+    if type(step) is _Taken:
+        return Chosen(step.succeeded, tuple(_run(rows, one, room) for one in step.operations))
+    if type(step) is ReadRange:
+        return read_range(rows, step, room)
+    return _put(rows, step) if type(step) is Put else _delete(rows, step)
+
+
+def _put(rows: Rows, put: Put) -> PutDone:
+    old = rows.kv.get(put.key)
+    session = put.lease or ""
+    if old is not None and (put.lease is None or _is_locked(rows, old)):
+        session = old.session
+    value = old.value if put.value is None and old is not None else put.value or b""
+    flags = kv.unsigned(old.flags) if old is not None else 0
+    kv.write(rows, KvPut(put.key, value, flags), old, session, 0, always=True)
+    return PutDone(views.pairs([old]).pairs[0] if old is not None and put.previous else None)
+
+
+def _delete(rows: Rows, delete: DeleteRange) -> Deleted:
+    where, bounds, in_order = keys_within(rows, delete.key, delete.end, rows.kv)
+    keys = rows.kv.column("key", f"WHERE {where} ORDER BY {in_order}", bounds)
+    previous = []
+    for row in rows.kv.need_each(keys):
+        if delete.previous:
+            previous.append(row)
+        kv.remove(rows, row.key)
+    return Deleted(len(keys), views.pairs(previous).pairs)

@@ -1,0 +1,268 @@
+"""Reads ranges of keys as they were at a revision, and the events after one (`mvcc.py`)."""
+
+from collections import deque
+from collections.abc import Generator, Iterator
+from contextlib import closing
+from itertools import islice
+from typing import Any, NamedTuple
+
+from coordd.access.authorizer import Authorizer
+from coordd.errors import CompactedError
+from coordd.messages.keyspace import KvEvent, KvEvents, KvPair, ListKvEvents, Range, ReadRange
+from coordd.state import views
+from coordd.state.file.tables import CACHED_VALUE_BYTES, READ_AT_ONCE, SqlValue
+from coordd.state.keys.mvcc import position
+from coordd.state.keys.ranges import Keys, keys_by_index, keys_within
+from coordd.state.keys.schema import KeyEventRow, KeyHistoryRow, KvRow
+from coordd.state.limits import Refused
+from coordd.state.rows import Rows
+from coordd.state.topics import KV
+from coordd.types import Index
+
+_ROOM_BYTES = 1 << 20
+PAIR_BYTES = 256
+"""Size of a key in an answer, without its value."""
+_UNSENT_VALUE_DIVISOR = 16
+"""A value that `keys_only` leaves out counts with this fraction of its size, because it is still read."""
+_SEARCHED_AT_ONCE = 10_000
+"""How many events are searched for those of the range, for one page."""
+_MOST_EVENTS = 1_000
+_FEW_EVENTS = 1_000
+"""If there are fewer later events, all are searched for those of a range, without the index by key."""
+_FIRST_OF_KEY = KeyEventRow._fields.index("key")
+_COLUMNS = {"version": "version", "create": "create_index", "modify": "modify_index", "value": "value"}
+_BOUNDS = (
+    ("least_modify", "modify_index >= ?"),
+    ("most_modify", "modify_index <= ?"),
+    ("least_create", "create_index >= ?"),
+    ("most_create", "create_index <= ?"),
+)
+
+
+class _Source(NamedTuple):
+    """A table that contains keys of the range, as they were at the revision."""
+
+    table: str
+    where: str
+    values: tuple[SqlValue, ...]
+    in_order: str
+    """SQL expression for the order of the keys."""
+
+
+class Room:
+    """How much an answer may still grow."""
+
+    def __init__(self) -> None:
+        self.left = _ROOM_BYTES
+
+    def has(self, size: int) -> bool:
+        """Return whether another item fits, and take its room. The first item always fits."""
+        first, self.left = self.left == _ROOM_BYTES, self.left - PAIR_BYTES - size
+        return first or self.left >= 0
+
+
+# --- ranges -------------------------------------------------------------------------------------------------------------
+
+
+def check_revision(at: KeyHistoryRow, revision: Index) -> None:
+    if revision and revision < at.compacted:
+        raise Refused("compacted", f"revision {revision} is not kept any more, the oldest one is {at.compacted}")
+    if revision > at.revision:
+        raise Refused("future", f"revision {revision} is not reached yet, the last one is {at.revision}")
+
+
+def read_range(rows: Rows, read: ReadRange, room: Room) -> Range:
+    at = position(rows)
+    check_revision(at, read.revision)
+    if read == ReadRange(read.key):  # most reads are of one key, and need no SQL
+        row = rows.kv.get(read.key)
+        if row is None or not room.has(len(row.value)):
+            return Range(count=int(row is not None), cut=row is not None)
+        return Range(views.pairs([row]).pairs, 1)
+    is_past = 0 < read.revision < at.revision
+    count = _count(rows, read, is_past) if read.count_only or not read.skip else 0
+    if read.count_only:
+        return Range(count=count)
+    most = max(0, room.left) // PAIR_BYTES + 1
+    with closing(_listed(rows, read, _sources(rows, read, is_past), min(most, read.limit or most) + 1)) as listed:
+        wanted = islice(listed, read.limit or None)
+        shown, cut = _page(rows, read, wanted, room)
+        if cut and read.skip and rows.feature_level >= 11:  # finding `more` would pass the rest for every page
+            return Range(views.pairs(shown).pairs, count, cut=True)
+        deque(wanted, maxlen=0)
+        return Range(views.pairs(shown).pairs, count, next(listed, None) is not None, cut)
+
+
+def _page(rows: Rows, read: ReadRange, listed: Iterator[tuple[Any, ...]], room: Room) -> tuple[list[KvRow], bool]:
+    """Read the rows of the listed keys until the response is full. Return the rows, and whether a
+    key did not fit."""
+    shown, batch_size = list[KvRow](), 1
+    while batch := list(islice(listed, batch_size)):
+        rows.kv.read_ahead(key for key, *event in batch if not any(event[:1]))
+        batch_size = READ_AT_ONCE
+        for key, *event in batch:
+            revision, place = event[:2] or (0, 0)
+            row = KvRow._make(rows.key_events.need(revision, place)[_FIRST_OF_KEY:]) if revision else rows.kv.need(key)
+            if len(row.value) > CACHED_VALUE_BYTES:  # SQLite reads large rows whole to find a key
+                batch_size = 1
+            size = 0 if read.keys_only else len(row.value)
+            if rows.feature_level >= 11:
+                size = len(key.encode()) + (size or len(row.value) // _UNSENT_VALUE_DIVISOR)
+            if not room.has(size):
+                return shown, True
+            shown.append(row._replace(value=b"") if read.keys_only else row)
+    return shown, False
+
+
+def _count(rows: Rows, read: ReadRange, is_past: bool) -> int:
+    """Return the number of keys in the range. Without a lease, no row of `kv` is read: the count at
+    an earlier revision is the present count with later creations and deletions undone."""
+    if read.lease:
+        sql = "SELECT count(*) FROM {0.table} WHERE {0.where}"
+        return sum(rows.look(sql.format(source), source.values)[0][0] for source in _sources(rows, read, is_past))
+    where, values, _ = keys_by_index(rows, read.key, read.end)
+    count = rows.kv.scalar("count(*)", f"WHERE {where}", values)
+    if is_past:
+        where, values, _ = _later_events(rows, read)
+        count += rows.key_events.scalar("sum((deleted > 0) - (create_index = 0))", f"WHERE {where}", values)
+    return count
+
+
+def _listed(rows: Rows, read: ReadRange, sources: tuple[_Source, ...], most: int) -> Generator[tuple[Any, ...]]:
+    """Yield the key of each pair in the requested order, and its event or 0 if the sources are
+    two. In the order of keys SQLite merges them, and reads no more than is consumed."""
+    bounds = [(sql, bound) for name, sql in _BOUNDS if (bound := getattr(read, name))]
+    more = "".join(f" AND {sql}" for sql, _ in bounds)
+    parts, given = list[str](), list[SqlValue]()
+    first, down = _COLUMNS.get(read.by), "DESC" if read.descending else ""
+    for table, where, values, in_order in sources:
+        shown = "key"
+        if len(sources) > 1:
+            event = "0 AS revision, 0 AS place" if table == "kv" else "revision, place"
+            shown = f"key, {event}, {in_order} AS in_order" + (f", {first} AS first" if first else "")
+        parts.append(f"SELECT {shown} FROM {table} WHERE {where}{more}")  # noqa: S608
+        given += [*values, *(bound for _, bound in bounds)]
+    sql, in_order = " UNION ALL ".join(parts), "in_order" if len(sources) > 1 else sources[0].in_order
+    if first and len(sources) > 1:
+        sql, first = f"SELECT key, revision, place FROM ({sql})", "first"  # noqa: S608
+    order = f"{first} {down}, {in_order}" if first else f"{in_order} {down}"
+    rows.flush()
+    return rows.kv.iterate(f"{sql} ORDER BY {order} LIMIT ? OFFSET ?", (*given, most, read.skip))
+
+
+def _sources(rows: Rows, read: ReadRange, is_past: bool) -> tuple[_Source, ...]:
+    """Return the tables with the keys as they were at the revision: unchanged ones are in `kv`,
+    those that were changed or deleted later in `key_events`."""
+    lease, of_lease = (" AND session <> '' AND session = ?", (read.lease,)) if read.lease else ("", ())
+    if not is_past:
+        if read.by != "key" or any(getattr(read, name) for name, _ in _BOUNDS):
+            where, values, in_order = keys_within(rows, read.key, read.end, rows.kv)
+        else:
+            where, values, in_order = keys_by_index(rows, read.key, read.end)
+        return (_Source("kv", f"{where}{lease}", (*values, *of_lease), in_order),)
+    where, values, in_order = keys_by_index(rows, read.key, read.end)
+    later = _later_events(rows, read)
+    return (
+        _Source("kv", f"{where}{lease} AND modify_index <= ?", (*values, *of_lease, read.revision), in_order),
+        _Source(
+            "key_events",
+            f"{later.where}{lease} AND modify_index <= ? AND create_index > 0",
+            (*later.values, *of_lease, read.revision),
+            later.order,
+        ),
+    )
+
+
+def _later_events(rows: Rows, read: ReadRange) -> Keys:
+    """Return SQL for the events of the range after the revision of `read`."""
+    if read.end is None:
+        return Keys("key = ? AND revision > ?", (read.key, read.revision), "key")
+    if rows.look("SELECT 1 FROM key_events WHERE revision > ? LIMIT 1 OFFSET ?", (read.revision, _FEW_EVENTS)):
+        where, values, order = keys_by_index(rows, read.key, read.end)
+        return Keys(f"{where} AND +revision > ?", (*values, read.revision), order)
+    # With an index by key, SQLite would read the whole history of these keys.
+    where, values, order = keys_within(rows, read.key, read.end, column="+key")
+    return Keys(f"{where} AND revision > ?", (*values, read.revision), order)
+
+
+# --- events -------------------------------------------------------------------------------------------------------------
+
+
+def events(rows: Rows, query: ListKvEvents, authorizer: Authorizer, accessor: str) -> KvEvents:
+    at = position(rows)
+    first = query.revision if query.place else query.revision + 1  # with a place that revision has more to show
+    if first < at.begins and _changed_before(rows, query, at.begins) >= first:
+        raise CompactedError(
+            f"the changes behind revision {query.revision} are not kept any more: read the keys, then follow them from"
+            f" revision {at.begins} on",
+            str(at.begins),
+        )
+    found, end = _found(rows, query)
+    room, shown = Room(), list[KvEvent]()
+    for revision, place, key, deleted in found:
+        event = _event(rows, revision, place, key, deleted, query.previous)
+        before = event.previous
+        if not room.has(len(event.pair.value) + (len(before.value) if before is not None else 0)):
+            break
+        shown.append(event)
+    if len(shown) < len(found):
+        end = found[len(shown) - 1][:2]
+    reached = end or (at.revision, 0)
+    more = end is not None
+    return KvEvents(tuple(shown), *reached, more, at.compacted, rows.index, rows.restored_at, rows.cluster_id())
+
+
+def _found(rows: Rows, query: ListKvEvents) -> tuple[list[tuple[int, int, str, int]], tuple[int, int] | None]:
+    """Return the events for one page, and up to where was searched, or None at the end."""
+    behind = "(revision, place) > (?, ?)" if query.place else "revision > ?"
+    since: tuple[SqlValue, ...] = (query.revision, query.place) if query.place else (query.revision,)
+    column = "key"
+    if query.end is not None:
+        last = rows.look(
+            f"SELECT revision, place FROM key_events WHERE {behind} ORDER BY revision, place LIMIT 1 OFFSET ?",  # noqa: S608
+            (*since, _SEARCHED_AT_ONCE - 1),
+        )
+        if last:
+            behind, since = f"{behind} AND (revision, place) <= (?, ?)", (*since, *last[0])
+        column = "+key"  # otherwise SQLite may read the whole history of these keys
+    else:
+        last = []
+    where, bounds, _ = keys_within(rows, query.key, query.end, column=column)
+    found = rows.look(
+        f"SELECT revision, place, key, deleted FROM key_events WHERE {behind} AND {where}"  # noqa: S608
+        f" ORDER BY revision, place LIMIT {_MOST_EVENTS + 1}",
+        (*since, *bounds),
+    )
+    if len(found) > _MOST_EVENTS:
+        return found[:-1], found[-2][:2]
+    return found, last[0] if last else None
+
+
+def _event(rows: Rows, revision: Index, place: int, key: str, deleted: int, previous: bool) -> KvEvent:
+    pair, before = KvPair(key, b"", 0, 0, revision, 0, 0), None
+    if not deleted:
+        following = rows.look(
+            "SELECT revision, place FROM key_events WHERE key = ? AND (revision, place) > (?, ?)"
+            " ORDER BY revision, place LIMIT 1",
+            (key, revision, place),
+        )
+        pair = _before(rows, *following[0]) if following else views.pairs([rows.kv.need(key)]).pairs[0]
+    if previous:
+        before = _before(rows, revision, place)
+    return KvEvent(revision, pair, bool(deleted), before if before is not None and before.create_index else None)
+
+
+def _before(rows: Rows, revision: Index, place: int) -> KvPair:
+    return views.pairs([KvRow._make(rows.key_events.need(revision, place)[_FIRST_OF_KEY:])]).pairs[0]
+
+
+def _changed_before(rows: Rows, query: ListKvEvents, begins: Index) -> Index:
+    """Return the last revision before `begins` that may have changed the range."""
+    where, bounds, _ = keys_by_index(rows, query.key, query.end)
+    tail = f"WHERE {where} AND modify_index < ?"
+    alive, gone = (table.scalar("max(modify_index)", tail, (*bounds, begins)) for table in (rows.kv, rows.key_events))
+    where, bounds, _ = keys_within(rows, query.key, query.end, column="name")
+    deleted = rows.topics.scalar(
+        "max(modify_index)", f"WHERE kind = '{KV}' AND {where} AND modify_index < ?", (*bounds, begins)
+    )
+    return max(alive, gone, deleted, rows.topic_floor)

@@ -1,0 +1,178 @@
+"""What the leader and its background tasks ask of the state, apart from queries."""
+
+from collections.abc import Iterable
+
+import msgspec
+
+from coordd.access.authorizer import DENY_ALL
+from coordd.messages.acl import AclExpireTokens, AclRemoveMethod
+from coordd.messages.archive import FinishRestore
+from coordd.messages.client import Body
+from coordd.messages.command import Command, CreateSession, KvDeleteTree, Register, Step
+from coordd.messages.datacenter import ServerElsewhere
+from coordd.messages.lock import LostLock
+from coordd.messages.query import Query, ResolveToken, TokenRules
+from coordd.state import commands, groups, queries
+from coordd.state.access.acl import next_expiry
+from coordd.state.access.authorizers import has_expired
+from coordd.state.access.permissions import OF_REQUESTS, Permission
+from coordd.state.access.queries import resolve_token
+from coordd.state.backups import restore
+from coordd.state.datacenters import datacenters
+from coordd.state.datacenters.read_only import has_copies
+from coordd.state.limits import MAX_TIME
+from coordd.state.locks import locks, sessions
+from coordd.state.locks import views as lock_views
+from coordd.state.locks.sessions import SessionAlive
+from coordd.state.rows import Rows
+from coordd.state.schema import DatacenterRow, GroupRow
+from coordd.state.services import catalog, health, ownership
+from coordd.state.services.case_folding import known_ids
+from coordd.state.topics import prefix_range
+from coordd.types import Index, Term
+
+_NEEDS = commands.NEEDS | queries.NEEDS | OF_REQUESTS
+_MOST_PARTS = 1000
+"""Beyond this, clients must ask for parts themselves (`KvDeleteTree.in_parts`)."""
+
+
+class LeaderQuestions:
+    """Base class of `Machine` with these questions."""
+
+    _rows: Rows
+    state_time: int
+
+    def required(self, item: Command | Query | Step | Body) -> tuple[Permission, ...]:
+        """Return what a token needs for this command, step of a transaction, query or request."""
+        return _NEEDS[type(item)](self._rows, item)
+
+    def known_ids(self, command: Command) -> Command:
+        """Return the command with the stored ids of services and checks (`case_folding.py`)."""
+        return known_ids(self._rows, command)
+
+    def sessions_alive(self, among: Iterable[str] | None = None) -> list[SessionAlive]:
+        """Return the sessions with a TTL: all of them, or those in `among`."""
+        return sessions.alive(self._rows, among)
+
+    @property
+    def sessions_room(self) -> tuple[int, int]:
+        """The number of sessions, and its limit."""
+        return self._rows.sessions.count, self._rows.limits.sessions
+
+    def has_session(self, session: str) -> bool:
+        return self._rows.sessions.get(session) is not None
+
+    def session_ids(self) -> list[str]:
+        return [str(session) for session in self._rows.sessions.column("id", "")]
+
+    def session_owners(self) -> dict[str, str]:
+        """Return the accessor of the token that created each session without a node, by session id."""
+        ids, accessors = (self._rows.session_owners.column(one, "ORDER BY session") for one in ("session", "accessor"))
+        return dict(zip(map(str, ids), map(str, accessors), strict=True))
+
+    @property
+    def most_events(self) -> int:
+        return self._rows.limits.events
+
+    def outgrows_removal(self, command: Register | CreateSession) -> bool:
+        return catalog.outgrows_removal(self._rows, command)
+
+    def clients_alive(self) -> list[int]:
+        return [int(client) for client in self._rows.clients.column("client", "ORDER BY client")]
+
+    def nodes_alive(self) -> dict[str, bool | None]:
+        return health.nodes_alive(self._rows)
+
+    def critical_services(self) -> list[health.CriticalService]:
+        return health.critical_services(self._rows)
+
+    def restore_leftovers(self) -> restore.Leftovers | None:
+        return restore.leftovers(self._rows)
+
+    def preceding(self, command: Command, term: Term) -> list[Command]:
+        """Return what the leader of `term` proposes before this command, one after the other.
+
+        One command holds up everybody while it is applied. So deleting 100,000 keys becomes several
+        hundred commands that delete a part, and the command itself deletes the rest. If time runs
+        out before that, the client is told, and what was deleted stays deleted.
+        """
+        rows = self._rows
+        match command:
+            case FinishRestore():
+                return [*restore.ends_before(rows, command, term)]
+            case KvDeleteTree(in_parts=False) if rows.feature_level >= 4 and not has_copies(rows, command.prefix):
+                where, bounds = prefix_range("key", command.prefix)
+                portions = rows.kv.scalar("count(*)", f"WHERE {where}", bounds) // rows.portion
+                return [msgspec.structs.replace(command, in_parts=True)] * min(portions, _MOST_PARTS)
+            case AclRemoveMethod():
+                return _logouts(rows, command, term)
+        return []
+
+    def lives_for(self, node: str, node_id: str, run: str) -> bool | None:
+        return ownership.lives_for(self._rows, node, node_id, run)
+
+    def lock_deadlines(self) -> int | None:
+        """Return the state time at which a lock delay or a waiter's deadline is over, or sessions
+        must end. Any command from that time on takes care of it."""
+        return self.state_time if self.has_ending_sessions else locks.next_due(self._rows)
+
+    def lost_locks(self, among: Iterable[str]) -> tuple[LostLock, ...]:
+        """Return the locks that an operator has taken from these sessions, and that they have not
+        given up yet."""
+        return tuple(lost for session in among for lost in lock_views.lost(self._rows, session))
+
+    @property
+    def has_ending_sessions(self) -> bool:
+        return self._rows.ending_sessions.count > 0
+
+    def token_expiry(self, most: int = 1) -> list[tuple[int, str, Index]]:
+        return next_expiry(self._rows, most)
+
+    def has_expired(self, accessor: str, date: int) -> bool:
+        return has_expired(self._rows, accessor, date)
+
+    def has_token_expiring(self, after: int, until: int) -> bool:
+        """Return whether a token's expiry is in this period, given in Unix nanoseconds."""
+        period = min(after, MAX_TIME), min(until, MAX_TIME)
+        return (
+            self._rows.token_details.scalar("count(*)", "WHERE expires > 0 AND expires > ? AND expires <= ?", period)
+            > 0
+        )
+
+    def rules_of(self, accessor: str) -> TokenRules:
+        """Return the rules of a token; "" stands for the anonymous token."""
+        return resolve_token(self._rows, ResolveToken(), DENY_ALL, accessor)
+
+    @property
+    def has_datacenters(self) -> bool:
+        return self._rows.datacenters.count > 0
+
+    def datacenters(self) -> list[tuple[DatacenterRow, tuple[ServerElsewhere, ...]]]:
+        return datacenters.joined(self._rows)
+
+    @property
+    def has_groups(self) -> bool:
+        return self._rows.groups.count > 0
+
+    def groups(self) -> list[GroupRow]:
+        return self._rows.groups.select("ORDER BY name")
+
+    def is_together_with(self, cluster: str) -> bool:
+        return groups.are_together(self._rows, cluster)
+
+    @property
+    def acl_enabled(self) -> bool:
+        return self._rows.acl_enabled > 0
+
+    @property
+    def feature_level(self) -> int:
+        """The cluster's active level. Commands of a higher level are not proposed (rule 95)."""
+        return self._rows.feature_level
+
+
+def _logouts(rows: Rows, command: AclRemoveMethod, term: Term) -> list[Command]:
+    """Return commands that end the tokens of all who have logged in by the method."""
+    where = "WHERE accessor IN (SELECT accessor FROM token_details WHERE method = ?) ORDER BY accessor"
+    accessors, created = (rows.tokens.column(name, where, (command.name,)) for name in ("accessor", "create_index"))
+    tokens, size = list(zip(map(str, accessors), map(int, created), strict=True)), rows.limits.portion
+    return [AclExpireTokens(term, tuple(tokens[at : at + size])) for at in range(0, len(tokens), size)]

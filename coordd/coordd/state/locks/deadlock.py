@@ -1,0 +1,121 @@
+"""Finds out who waits for whom at locks: each for the holders that exclude it, and for the waiter
+before it. A circle ends only if somebody in it gives up or loses a lock."""
+
+from collections.abc import Mapping, Sequence
+
+from coordd.access.authorizer import Authorizer
+from coordd.messages.lock import GetLockGraph, LockGraph, LockWait, WantedLock
+from coordd.state import pages
+from coordd.state.limits import Refused
+from coordd.state.locks import holders as lock_holders
+from coordd.state.locks import wait_queue as lock_waits
+from coordd.state.locks.wait_queue import wanted_by
+from coordd.state.rows import Rows
+from coordd.state.schema import LockGrantRow, LockRequestRow, WaiterRow
+from coordd.types import Index
+
+_MOST_SESSIONS = 1_000
+"""Sessions that are looked at for one request, which takes some 50 ms."""
+_MOST_WAITS = 10_000
+_MOST_HOLDERS = 64
+
+
+def refuse_circle(rows: Rows, asked: LockRequestRow) -> None:
+    """Raises: Refused if this request would wait for somebody who waits for its session."""
+    look = _Look(rows, rows.limits.holders_of_one_lock)
+    waits_for, seen = look.blocked_by(asked), set[str]()
+    while waits_for:
+        session = waits_for.pop()
+        if session == asked.session:
+            raise Refused("conflict", "to wait would close a circle: a session that is waited for waits for this one")
+        if session in seen:
+            continue
+        seen.add(session)
+        if len(seen) > _MOST_SESSIONS:
+            raise Refused(
+                "busy", f"more than {_MOST_SESSIONS} sessions wait here: whether there is a circle is unknown"
+            )
+        for request in lock_waits.requests_of(rows, session):
+            waits_for += look.blocked_by(request)
+
+
+def graph(rows: Rows, query: GetLockGraph, authorizer: Authorizer, accessor: str) -> LockGraph:
+    found: list[WaiterRow] = []
+    for where, bounds in pages.readable(query.prefix, "", authorizer, of="lock"):
+        tail = f"{where} ORDER BY name, sequence LIMIT ?"
+        found += rows.lock_waiters.select(tail, (*bounds, _MOST_WAITS + 1 - len(found)))
+    look, waits = _Look(rows, _MOST_HOLDERS), []
+    for waiter in found[:_MOST_WAITS]:
+        blocked_by = look.blocked_at(lock_waits.wanted_at(rows, waiter), waiter.session, waiter.sequence)
+        waits.append(LockWait(waiter.name, waiter.session, tuple(dict.fromkeys(blocked_by))))
+    edges: dict[str, list[str]] = {}
+    for one in waits:
+        edges.setdefault(one.session, []).extend(one.blocked_by)
+    return LockGraph(tuple(waits), tuple(circles(edges)), len(found) > _MOST_WAITS or look.partial)
+
+
+class _Look:
+    """Reads the holders of each lock once."""
+
+    def __init__(self, rows: Rows, most: int) -> None:
+        self._rows = rows
+        self._most = most
+        self._holders: dict[str, list[LockGrantRow]] = {}
+        self.partial = False
+        """Whether some lock has more holders than were looked at."""
+
+    def blocked_by(self, request: LockRequestRow) -> list[str]:
+        return [
+            session for one in wanted_by(request) for session in self.blocked_at(one, request.session, request.sequence)
+        ]
+
+    def blocked_at(self, wanted: WantedLock, session: str, sequence: Index) -> list[str]:
+        """Return the holders that exclude this waiter, and the waiter before it."""
+        holders = [
+            one.session
+            for one in self._present(wanted.name)
+            if one.session != session and not (wanted.shared and one.shared)
+        ]
+        before = self._rows.lock_waiters.column(
+            "session", "WHERE name = ? AND sequence < ? ORDER BY sequence DESC LIMIT 1", (wanted.name, sequence)
+        )
+        return holders + [str(one) for one in before]
+
+    def _present(self, name: str) -> list[LockGrantRow]:
+        if name not in self._holders:
+            found = lock_holders.present(self._rows, name)
+            self.partial = self.partial or len(found) > self._most
+            self._holders[name] = found[: self._most]
+        return self._holders[name]
+
+
+def circles(edges: Mapping[str, Sequence[str]]) -> list[tuple[str, ...]]:
+    """Return the groups of sessions that wait for each other: Tarjan's components, not recursive."""
+    order: dict[str, int] = {}
+    lowest: dict[str, int] = {}
+    open_nodes: dict[str, None] = {}
+    found = []
+    for start in sorted(edges):
+        path = [(start, iter(edges[start]))] if start not in order else []
+        while path:
+            node, following = path[-1]
+            if node not in order:
+                order[node] = lowest[node] = len(order)
+                open_nodes[node] = None
+            for other in following:
+                if other not in order:
+                    path.append((other, iter(edges.get(other, ()))))
+                    break
+                if other in open_nodes:
+                    lowest[node] = min(lowest[node], order[other])
+            else:
+                path.pop()
+                if path:
+                    lowest[path[-1][0]] = min(lowest[path[-1][0]], lowest[node])
+                if lowest[node] == order[node]:
+                    group = []
+                    while node in open_nodes:
+                        group.append(open_nodes.popitem()[0])
+                    if len(group) > 1:
+                        found.append(tuple(sorted(group)))
+    return sorted(found)

@@ -1,0 +1,65 @@
+"""Stores what a server has promised while its cluster is being founded, in `founding.json`.
+
+The file is replaced before each answer that depends on it. It is separate from `identity.json`
+because older versions, which don't know it, must still be able to read that file. A record belongs
+to one identity of the data folder and is ignored under any other, for example after the cluster was
+founded anew (`coordd/recovery.py`).
+"""
+
+from pathlib import Path
+
+import msgspec
+from crc32c import crc32c
+
+from coordd.errors import DamagedError
+from coordd.messages.bootstrap import NO_BALLOT, Ballot
+from coordd.processes.file_access import exists
+from coordd.storage.failures import storing
+from coordd.storage.files import write_durably
+from coordd.types import Configuration, ServerId
+
+_FILE = "founding.json"
+
+
+class FoundingRecord(msgspec.Struct, frozen=True):
+    """What one server has promised and learned in the founding of its cluster."""
+
+    promised: Ballot = NO_BALLOT
+    """The highest ballot that this server has promised to follow."""
+    configuration: Configuration | None = None
+    """The founding configuration. Once it is set, the server acts on it and accepts no other."""
+    told: Ballot = NO_BALLOT
+    """The ballot under which other servers may be told that configuration."""
+
+
+class _File(msgspec.Struct, frozen=True):
+    server: ServerId
+    record: FoundingRecord
+    checksum: str
+
+
+def read_founding(folder: Path, server: ServerId) -> FoundingRecord:
+    """Return what this server has promised, or an empty record if the file is missing or belongs to
+    another identity. Raises: DamagedError, StorageError."""
+    path = folder / _FILE
+    with storing(path):
+        if not exists(path):
+            return FoundingRecord()
+        content = path.read_bytes()
+    try:
+        file = msgspec.json.decode(content, type=_File)
+        if file.checksum != _checksum(file.server, file.record):
+            raise msgspec.ValidationError("its checksum is that of another content")
+    except (msgspec.MsgspecError, UnicodeDecodeError) as error:
+        raise DamagedError(f"{path} is damaged ({error}): let this server start with an empty folder") from error
+    return file.record if file.server == server else FoundingRecord()
+
+
+def write_founding(folder: Path, server: ServerId, record: FoundingRecord) -> None:
+    """Replace the file durably. Raises: DiskFullError, StorageError. The old file then stays."""
+    file = _File(server, record, _checksum(server, record))
+    write_durably(folder / _FILE, msgspec.json.format(msgspec.json.encode(file)) + b"\n")
+
+
+def _checksum(server: ServerId, record: FoundingRecord) -> str:
+    return f"{crc32c(msgspec.json.encode((server, record))):08x}"

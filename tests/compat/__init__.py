@@ -1,0 +1,1 @@
+"""Compatibility with Consul and etcd: differential tests, third-party clients and recorded output."""

@@ -1,0 +1,115 @@
+"""Clients that were written for Consul and etcd, unchanged, with coordd: `make clients`, or python -m tests.compat.clients [NAME …].
+Also coordd itself, with the lowest versions of its dependencies, and in containers.
+
+Several run beside each other, each in a process of its own: most of their time they wait.
+"""
+
+import argparse
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+
+from tests.compat.clients import (
+    consul_cli,
+    containers,
+    etcd,
+    kubeadm,
+    kubernetes,
+    kubernetes_cluster,
+    kubernetes_day,
+    kubernetes_large,
+    lowest_versions,
+    move,
+    npm,
+    patroni,
+    prometheus,
+    proxies,
+    py_consul,
+    rabbitmq,
+    seaweedfs,
+    tooz,
+    vault,
+)
+from tests.compat.clients.packages import LEFT_OUT, LeftOutError
+
+CLIENTS: dict[str, Callable[[], bool]] = {
+    "py-consul": py_consul.run,
+    "tooz": tooz.run,
+    "consul": consul_cli.run,
+    "move": move.run,
+    "etcdctl": etcd.run_etcdctl,
+    "etcd3": etcd.run_etcd3,
+    "etcd3gw": etcd.run_etcd3gw,
+    "kubernetes": kubernetes.run,
+    "kubernetes-cluster": kubernetes_cluster.run,
+    "kubernetes-day": kubernetes_day.run,
+    "kubernetes-large": kubernetes_large.run,
+    "kubeadm": kubeadm.run,
+    "npm": npm.run,
+    "prometheus": prometheus.run,
+    "prometheus-catalog": prometheus.run_catalog,
+    "traefik": proxies.run_traefik,
+    "caddy": proxies.run_caddy,
+    "patroni": patroni.run,
+    "vault-consul": partial(vault.run, "consul"),
+    "vault-etcd": partial(vault.run, "etcd"),
+    "rabbitmq-consul": partial(rabbitmq.run, "consul"),
+    "rabbitmq-etcd": partial(rabbitmq.run, "etcd"),
+    "seaweedfs": seaweedfs.run,
+    "containers": containers.run,
+    "lowest-versions": lowest_versions.run,
+}
+LONG = {"patroni", "containers", "kubernetes-cluster", "kubernetes-day", "kubernetes-large"}
+"""Run only if they are named."""
+AT_ONCE = 3
+WORKS, FAILED = range(2)
+"""Exit statuses, beside `LEFT_OUT`: nothing is known of a client that can no longer be had, so with one no run ends with 0."""
+
+
+def main(names: list[str]) -> int:
+    wanted = names or [name for name in CLIENTS if name not in LONG]
+    if len(wanted) == 1:
+        try:
+            return WORKS if CLIENTS[wanted[0]]() else FAILED
+        except LeftOutError as gone:
+            print(gone)
+            return LEFT_OUT
+    with ThreadPoolExecutor(AT_ONCE) as pool:
+        return overall(set(pool.map(_run_apart, wanted)))
+
+
+def overall(statuses: set[int]) -> int:
+    if statuses <= {WORKS}:
+        return WORKS
+    return LEFT_OUT if statuses <= {WORKS, LEFT_OUT} else FAILED
+
+
+def _run_apart(name: str) -> int:
+    """Shows what it has printed once it has ended. Its exit status."""
+    began = time.monotonic()
+    done = subprocess.run(
+        [sys.executable, "-m", "tests.compat.clients", name],
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        check=False,
+    )
+    outcome = {WORKS: "works", LEFT_OUT: "left out"}.get(done.returncode, "FAILED")
+    print(f"{done.stdout}== {name}: {outcome}, {time.monotonic() - began:.0f} s", flush=True)
+    return done.returncode
+
+
+def _named() -> list[str]:
+    parser = argparse.ArgumentParser(prog="python -m tests.compat.clients", description=__doc__)
+    parser.add_argument("names", nargs="*", metavar="NAME", help=", ".join(CLIENTS))
+    names: list[str] = parser.parse_args().names
+    if unknown := set(names) - CLIENTS.keys():
+        parser.error(f"unknown: {', '.join(sorted(unknown))}")
+    return names
+
+
+if __name__ == "__main__":
+    sys.exit(main(_named()))

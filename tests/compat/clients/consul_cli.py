@@ -1,0 +1,114 @@
+"""Consul's own command line, and with it the official client library in Go: from the last Debian that has it."""
+
+import json
+import os
+import subprocess
+import tempfile
+import time
+from pathlib import Path
+
+from tests.compat.clients.packages import debian_program
+from tests.compat.clients.plugins.coordctl_dev import Dev
+from tests.compat.clients.suites import suite_environment
+
+__all__ = ["run"]
+
+RELEASE = "bullseye"
+TOKEN = "5b0ff1a1-3c4b-4f0e-8e0e-0d6a3b1c9f11"
+PATIENCE_S = 30
+SERVICE = {"id": "r1", "name": "redis", "port": 8000, "tags": ["first"], "check": {"ttl": "1h", "status": "passing"}}
+
+
+class _Consul:
+    def __init__(self, program: Path, port: int) -> None:
+        self.program = program
+        self.environment = {**os.environ, "CONSUL_HTTP_ADDR": f"127.0.0.1:{port}", "CONSUL_HTTP_TOKEN": TOKEN}
+
+    def __call__(self, *arguments: str, token: str = TOKEN, fails: bool = False) -> str:
+        """What it prints, errors too."""
+        done = subprocess.run(
+            [self.program, *arguments],
+            env={**self.environment, "CONSUL_HTTP_TOKEN": token},
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            timeout=PATIENCE_S,
+            check=False,
+        )
+        assert bool(done.returncode) == fails, f"{arguments}: exit status {done.returncode}: {done.stdout}"
+        return done.stdout
+
+
+def run() -> bool:
+    program = debian_program("consul", RELEASE)
+    with Dev(token=TOKEN, environment=suite_environment()) as dev, tempfile.TemporaryDirectory() as folder:
+        consul = _Consul(program, dev.http_port)
+        assert "alive" in consul("members")
+        _keys(consul)
+        _services(consul, Path(folder))
+        _access_control(consul)
+        _locks(consul)
+        consul("snapshot", "save", f"{folder}/saved")
+        consul("kv", "put", "late", "1")
+        consul("snapshot", "restore", f"{folder}/saved")
+        consul("kv", "get", "late", fails=True)
+    return True
+
+
+def _keys(consul: _Consul) -> None:
+    consul("kv", "put", "-flags=7", "app/limit", "10")
+    consul("kv", "put", "-cas", "-modify-index=1", "app/limit", "11", fails=True)
+    saved = consul("kv", "export", "app")
+    consul("kv", "delete", "-recurse", "app")
+    consul("kv", "get", "app/limit", fails=True)
+    consul("kv", "import", saved)
+    assert consul("kv", "get", "app/limit") == "10\n"
+    assert json.loads(consul("watch", "-type=key", "-key=app/limit"))["Flags"] == 7
+
+
+def _services(consul: _Consul, folder: Path) -> None:
+    """A watch runs its command at once, and after each change."""
+    file, seen = folder / "redis.json", folder / "seen"
+    file.write_text(json.dumps({"service": SERVICE}))
+    consul("services", "register", str(file))
+    handler = f"cat >> {seen}; test $(wc -l < {seen}) -lt 2 || kill $PPID"
+    watch = subprocess.Popen(
+        [consul.program, "watch", "-type=service", "-service=redis", handler],
+        env=consul.environment,
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
+    )
+    try:
+        until = time.monotonic() + PATIENCE_S
+        while not seen.exists() or not seen.read_text().endswith("\n"):
+            assert time.monotonic() < until, "the watch shows nothing"
+            time.sleep(0.1)
+        consul("maint", "-enable", "-service=r1", "-reason=test")
+        watch.wait(PATIENCE_S)
+    finally:
+        watch.kill()
+        watch.wait()
+    states = [{check["Status"] for check in json.loads(line)[0]["Checks"]} for line in seen.read_text().splitlines()]
+    assert states == [{"passing"}, {"passing", "critical"}], states
+    consul("services", "deregister", str(file))
+
+
+def _access_control(consul: _Consul) -> None:
+    consul("acl", "policy", "create", "-name=reader", '-rules=key_prefix "app/" { policy = "read" }')
+    consul("acl", "role", "create", "-name=readers", "-policy-name=reader")
+    made = json.loads(consul("acl", "token", "create", "-role-name=readers", "-expires-ttl=1h", "-format=json"))
+    assert consul("kv", "get", "app/limit", token=made["SecretID"]) == "10\n"
+    assert "Permission denied" in consul("kv", "put", "app/limit", "1", token=made["SecretID"], fails=True)
+    consul("acl", "token", "delete", f"-id={made['AccessorID']}")
+    assert "ACL not found" in consul("kv", "put", "app/limit", "1", token=made["SecretID"], fails=True)
+
+
+def _locks(consul: _Consul) -> None:
+    """`coordctl lock` and `consul lock` keep each other out."""
+    ours = [*json.loads(suite_environment()["COORDCTL"]), "lock", "job"]
+    inner = f"{consul.program} lock -try=1s job true"
+    held = subprocess.run([*ours, "--pass-exit", "--", "sh", "-c", inner], env=consul.environment, check=False)
+    assert held.returncode == 1, held
+    outer = " ".join((*ours, "--wait", "1", "--", "true"))
+    assert "was not granted" in consul("lock", "-child-exit-code", "job", outer, fails=True)
+    consul("lock", "job", "true")

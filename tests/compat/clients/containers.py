@@ -1,0 +1,331 @@
+"""The image and configs/containers/compose.yaml, as real containers: python -m tests.compat.clients.containers [ROUNDS]
+
+Three servers and an agent come up without a key or an address. While programs write, each server's container is removed and made
+anew with another address, one after the other, ROUNDS times in all; then all three at once, and one with an empty disk. No write
+that was acknowledged may be lost, and there may be one cluster only. The longest time without a write is printed for each kind of
+restart.
+
+It needs podman and podman-compose, and the image's base, which it makes by mmdebstrap where there is none. Variables:
+COORDD_IMAGE names an image to use instead of building one; COORDD_BUILD_OPTIONS has more options for `podman build`, such as
+`--network host`.
+"""
+
+import contextlib
+import http.client
+import itertools
+import json
+import os
+import re
+import shlex
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Iterator
+from datetime import datetime
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+
+from coordd.errors import CoorddError
+from coordd.resolver.dns_query import ask as ask_dns
+from tests.e2e.cluster import wait_for
+from tests.support.ports import own_ports
+
+__all__ = ["run"]
+
+ROOT = Path(__file__).parents[3]
+FOLDER = ROOT / "configs" / "containers"
+SERVERS = ("s1", "s2", "s3")
+HEALTH_PORT = 8313
+ROUNDS = 6
+PATIENCE_S = 120.0
+WRITERS = 4
+UNKNOWN_S = 60.0
+"""For so long a write without an answer may still take effect."""
+
+
+def podman(*words: str) -> str:
+    return subprocess.run(["podman", *words], check=True, capture_output=True, text=True).stdout.strip()
+
+
+def built_image() -> str:
+    """Return the name of an image of this checkout."""
+    if given := os.environ.get("COORDD_IMAGE"):
+        return given
+    containerfile = FOLDER / "Containerfile"
+    (base,) = set(re.findall(r"^FROM (\S+)", containerfile.read_text(), re.MULTILINE))
+    if subprocess.run(["podman", "image", "exists", base], check=False).returncode:
+        with tempfile.TemporaryDirectory() as folder:
+            archive = Path(folder) / "base.tar"
+            packages = "--include=python3,python3-venv"
+            subprocess.run(["mmdebstrap", "--variant=minbase", packages, "bookworm", archive], check=True)
+            podman("import", str(archive), base)
+    options = shlex.split(os.environ.get("COORDD_BUILD_OPTIONS", ""))
+    subprocess.run(["podman", "build", *options, "-t", "coordd-tests", "-f", containerfile, ROOT], check=True)
+    return "coordd-tests"
+
+
+class Containers:
+    """What compose.yaml describes, as a project of its own."""
+
+    def __init__(self, image: str) -> None:
+        self.http_port, self.dns_port = own_ports(2)
+        self._project = f"coordd-tests-{os.getpid()}"
+        ports = {"HTTP_PORT": str(self.http_port), "DNS_PORT": str(self.dns_port)}
+        self._environment = {**os.environ, **ports, "COORDD_IMAGE": image}
+        self.clusters: set[str] = set()
+        """Ids that servers have told in their logs."""
+
+    def compose(self, *words: str) -> None:
+        command = ["podman-compose", "-p", self._project, "-f", str(FOLDER / "compose.yaml"), *words]
+        done = subprocess.run(
+            command, env=self._environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+        )
+        if done.returncode:
+            raise AssertionError(f"{' '.join(command)}: exit status {done.returncode}\n{done.stdout}")
+
+    def name(self, service: str) -> str:
+        return f"{self._project}_{service}_1"
+
+    def address(self, service: str) -> str:
+        networks = json.loads(podman("inspect", "--format", "{{json .NetworkSettings.Networks}}", self.name(service)))
+        (network,) = networks.values()
+        return str(network["IPAddress"])
+
+    def replace(self, *services: str, emptied: bool = False) -> None:
+        """Remove the containers, and make new ones as they were made, with other addresses. Their volumes stay, unless
+        `emptied`."""
+        before = {service: self.address(service) for service in services}
+        made = {
+            service: json.loads(podman("inspect", "--format", "{{json .Config.CreateCommand}}", self.name(service)))
+            for service in services
+        }
+        names = [self.name(service) for service in services]
+        podman("stop", "--time", "10", *names)
+        for service in services:
+            self.read_log(service)
+        podman("rm", *names)
+        if emptied:
+            podman("volume", "rm", *(f"{self._project}_{service}" for service in services))
+        # In another order: where all are replaced at once, some get the address that another one had.
+        for service in reversed(services):
+            podman(*made[service][1:])
+            if self.address(service) == before[service]:
+                raise AssertionError(f"{service} has got its old address again")
+
+    def serves_since(self, service: str) -> float:
+        """Return when the server had started, in monotonic seconds. How long a process takes to load says little of coordd."""
+        (moment,) = re.findall(r"^timestamp=(\S+) .* event=ready ", self._log(service), re.MULTILINE)
+        return datetime.fromisoformat(moment).timestamp() - time.time() + time.monotonic()
+
+    def read_log(self, service: str) -> None:
+        """Note of which cluster the server was. To be called before its container is removed, and at the end."""
+        self.clusters |= set(re.findall(r" cluster=([0-9a-f]+)", self._log(service)))
+
+    def _log(self, service: str) -> str:
+        command = ["podman", "logs", self.name(service)]
+        return subprocess.run(command, check=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True).stdout
+
+    def is_ready(self, service: str) -> bool:
+        """Ask as Kubernetes does."""
+        connection = http.client.HTTPConnection(self.address(service), HEALTH_PORT, timeout=5)
+        try:
+            connection.request("GET", "/ready")
+            return connection.getresponse().status == http.client.OK
+        except (OSError, http.client.HTTPException):
+            return False
+        finally:
+            connection.close()
+
+    def remove_network(self) -> None:
+        """Older versions of podman-compose leave it."""
+        subprocess.run(["podman", "network", "rm", f"{self._project}_default"], check=False, capture_output=True)
+
+    def show_logs(self) -> None:
+        for service in (*SERVERS, "agent"):
+            print(f"--- {service}", flush=True)
+            subprocess.run(
+                ["podman", "logs", "--tail", "40", self.name(service)], check=False, stderr=subprocess.STDOUT
+            )
+
+
+class Unknown(NamedTuple):
+    value: str
+    until: float
+
+
+class Writer(threading.Thread):
+    """Counts in a key of its own, and reads it after each write."""
+
+    def __init__(self, port: int, name: str) -> None:
+        super().__init__(name=name, daemon=True)
+        self._port, self._path = port, f"/v1/kv/{name}"
+        self._connection: http.client.HTTPConnection | None = None
+        self.acknowledged: list[float] = []
+        """When, in monotonic seconds."""
+        self.lost: list[str] = []
+        self.ends = threading.Event()
+
+    def run(self) -> None:
+        known, unknown = "", list[Unknown]()
+        for number in itertools.count(1):
+            if self.ends.wait(0.005):
+                return
+            value, now = str(number), time.monotonic()
+            unknown = [one for one in unknown if one.until > now]
+            if self._ask("PUT", self._path, value) == "true":
+                known = value
+                self.acknowledged.append(time.monotonic())
+            else:
+                unknown.append(Unknown(value, now + UNKNOWN_S))
+            read = self._ask("GET", f"{self._path}?raw&consistent")
+            if read is not None and read != known:
+                if read not in {one.value for one in unknown}:
+                    self.lost.append(f"{self.name}: {known} was acknowledged, and {read or 'nothing'} is there")
+                known = read
+
+    def _ask(self, method: str, path: str, body: str | None = None) -> str | None:
+        """Return the answer, "" for a key that is not there, or None if the outcome is unknown."""
+        try:
+            if self._connection is None:
+                self._connection = http.client.HTTPConnection("127.0.0.1", self._port, timeout=30)
+            self._connection.request(method, path, body)
+            answer = self._connection.getresponse()
+            text = answer.read().decode().strip()
+        except (OSError, http.client.HTTPException):
+            if self._connection is not None:
+                self._connection.close()
+            self._connection = None
+            return None
+        return text if answer.status == http.client.OK else "" if answer.status == http.client.NOT_FOUND else None
+
+
+class Load:
+    """Several writers, and how long none of them got a write through."""
+
+    def __init__(self, port: int) -> None:
+        self.writers = [Writer(port, f"writer-{number}") for number in range(WRITERS)]
+
+    @property
+    def count(self) -> int:
+        return sum(len(writer.acknowledged) for writer in self.writers)
+
+    def longest_gap(self, since: float, until: float) -> float:
+        """Return the longest time without an acknowledged write."""
+        times = sorted(at for writer in self.writers for at in writer.acknowledged if since <= at <= until)
+        return max(later - earlier for earlier, later in itertools.pairwise([since, *times, until]))
+
+    def first_after(self, moment: float) -> float:
+        """Return when the first write after this moment was acknowledged."""
+        return min(at for writer in self.writers for at in writer.acknowledged if at > moment)
+
+    def await_write(self) -> None:
+        before = self.count
+        wait_for(lambda: self.count > before, "a write", PATIENCE_S)
+
+    def demand_whole(self) -> None:
+        lost = [text for writer in self.writers for text in writer.lost]
+        if lost:
+            raise AssertionError("; ".join(lost))
+
+
+@contextlib.contextmanager
+def running(image: str) -> Iterator[Containers]:
+    containers = Containers(image)
+    began = time.monotonic()
+    try:
+        containers.compose("up", "-d")
+        wait_for(lambda: _answers(containers), "the agent to answer DNS and HTTP", PATIENCE_S)
+        print(f"three servers and an agent answer after {time.monotonic() - began:.1f} s", flush=True)
+        yield containers
+    except BaseException:
+        containers.show_logs()
+        raise
+    finally:
+        containers.compose("down", "-t", "10", "-v")
+        containers.remove_network()
+
+
+def _ask(containers: Containers, method: str, path: str, body: str | None = None) -> str:
+    """Return what the agent answers. Raises: OSError, HTTPException."""
+    connection = http.client.HTTPConnection("127.0.0.1", containers.http_port, timeout=30)
+    try:
+        connection.request(method, path, body)
+        return connection.getresponse().read().decode()
+    finally:
+        connection.close()
+
+
+def _answers(containers: Containers) -> bool:
+    try:
+        has_leader = ":" in _ask(containers, "GET", "/v1/status/leader")
+        return has_leader and bool(ask_dns("127.0.0.1", containers.dns_port, "agent.node.consul", "A", 2.0).answers)
+    except (OSError, http.client.HTTPException, CoorddError):
+        return False
+
+
+def run(rounds: int = ROUNDS) -> bool:
+    with running(built_image()) as containers:
+        load = Load(containers.http_port)
+        for writer in load.writers:
+            writer.start()
+        load.await_write()
+        services = itertools.islice(itertools.cycle(SERVERS), rounds)
+        single = sorted(_replace_one(containers, load, service) for service in services)
+        common = _replace_all(containers, load)
+        lost_disk = _lose_disk(containers, load)
+        for writer in load.writers:
+            writer.ends.set()
+            writer.join()
+        load.demand_whole()
+        for service in SERVERS:
+            containers.read_log(service)
+        if len(containers.clusters) != 1:
+            raise AssertionError(f"there is more than one cluster: {containers.clusters}")
+        print(
+            f"{load.count} writes, none lost. {rounds} times one server was made anew: at most {single[len(single) // 2]:.2f} s"
+            f" without a write in half of them, {single[-1]:.2f} s in all."
+            f" Then all three: a write {common:.2f} s after two had started."
+            f" A server with an empty disk voted after {lost_disk:.1f} s"
+        )
+    return True
+
+
+def _replace_one(containers: Containers, load: Load, service: str) -> float:
+    """Return the longest time without a write, until the server is ready again."""
+    began = time.monotonic()
+    containers.replace(service)
+    _await_ready(containers, load, service)
+    gap = load.longest_gap(began, time.monotonic())
+    print(f"{service}: ready after {time.monotonic() - began:.1f} s, {gap:.2f} s without a write", flush=True)
+    return gap
+
+
+def _replace_all(containers: Containers, load: Load) -> float:
+    """Return the time from when two of them had started to the first write."""
+    containers.replace(*SERVERS)
+    _await_ready(containers, load, *SERVERS)
+    two_serve = sorted(map(containers.serves_since, SERVERS))[1]
+    return load.first_after(two_serve) - two_serve
+
+
+def _lose_disk(containers: Containers, load: Load) -> float:
+    """Return the time until a server whose volume is empty votes again."""
+    _ask(containers, "PUT", "/v1/operator/autopilot/configuration", '{"Admit": true}')
+    began = time.monotonic()
+    containers.replace(SERVERS[0], emptied=True)
+    _await_ready(containers, load, SERVERS[0])
+    return time.monotonic() - began
+
+
+def _await_ready(containers: Containers, load: Load, *services: str) -> None:
+    for service in services:
+        wait_for(partial(containers.is_ready, service), f"{service} to be ready", PATIENCE_S)
+    load.await_write()
+    load.demand_whole()
+
+
+if __name__ == "__main__":
+    run(int(sys.argv[1]) if len(sys.argv) > 1 else ROUNDS)

@@ -1,0 +1,121 @@
+"""Three servers and an agent with both APIs, for real programs that must work through failures."""
+
+import ipaddress
+import json
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+import urllib.request
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import Any, TypeVar
+
+import psutil
+
+from tests.e2e.agents import AgentProcess
+from tests.e2e.cluster import ServerCluster, wait_for
+from tests.support.ports import own_ports
+
+__all__ = ["TIMEOUT_S", "Deployment", "deployment", "eventually", "request", "request_json"]
+
+TIMEOUT_S = 300.0
+T = TypeVar("T")
+
+
+class Deployment:
+    def __init__(self, work_dir: Path, stack: ExitStack) -> None:
+        self.work_dir = work_dir
+        self.etcd_address = f"127.0.0.1:{own_ports(1)[0]}"
+        self._stack = stack
+        self._programs: list[subprocess.Popen[bytes]] = []
+        self._cluster = stack.enter_context(ServerCluster(work_dir / "coordd"))
+        self._cluster.bootstrap()
+        self.agent = AgentProcess(self._cluster, "a")
+        self.agent.configure(f'[etcd]\naddress = "{self.etcd_address}"')
+        self.consul_address = self.agent.http.removeprefix("http://")
+        stack.callback(lambda: self.agent.kill() if self.agent.running else None)
+        self._start_agent()
+
+    def start(self, name: str, command: Sequence[str | Path], **environment: str) -> "subprocess.Popen[bytes]":
+        """Start a program in its own process group. Its output goes to `NAME.log`."""
+        with (self.work_dir / f"{name}.log").open("ab") as log:
+            process = subprocess.Popen(
+                command,
+                cwd=self.work_dir,
+                env={"PATH": os.environ["PATH"], "HOME": str(self.work_dir), **environment},
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+            )
+        self._programs.append(process)
+        self._stack.callback(self.kill, process)
+        return process
+
+    def kill(self, process: "subprocess.Popen[bytes]") -> None:
+        if process.returncode is None:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+            process.wait()
+
+    def inject_faults(self) -> None:
+        """Kill and restart the leader, and then the agent."""
+        leader = self._cluster.leader()
+        leader.kill()
+        self._cluster.leader()
+        leader.start()
+        self.agent.kill()
+        self._start_agent()
+
+    def assert_loopback_only(self) -> None:
+        """Check that no started program accepts connections from other hosts."""
+        parents = [psutil.Process(program.pid) for program in self._programs if program.poll() is None]
+        for process in (member for parent in parents for member in (parent, *parent.children(recursive=True))):
+            with suppress(psutil.NoSuchProcess):
+                for socket in process.net_connections("tcp"):
+                    if socket.status == psutil.CONN_LISTEN and socket.laddr:
+                        assert ipaddress.ip_address(socket.laddr.ip).is_loopback, (process.name(), socket.laddr)
+
+    def _start_agent(self) -> None:
+        self.agent.start()
+        eventually(lambda: request("GET", f"{self.agent.http}/v1/coordd/ready"), "the agent to be ready")
+
+
+@contextmanager
+def deployment() -> Iterator[Deployment]:
+    """Run a deployment. After an error, print the end of each program's log."""
+    # The programs have process groups of their own, so only the exit stack stops them.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
+    with tempfile.TemporaryDirectory() as name, ExitStack() as stack:
+        try:
+            yield Deployment(Path(name), stack)
+        except BaseException:
+            for log in [*sorted(Path(name).glob("*.log")), *Path(name).glob("coordd/agent-*/*log")]:
+                print(f"--- end of {log.relative_to(name)} ---\n{log.read_text(errors='replace')[-4000:]}")
+            raise
+
+
+def request(method: str, url: str, body: bytes | None = None, headers: dict[str, str] | None = None) -> bytes:
+    """Return the response's body. Raises: OSError, also for an error status."""
+    with urllib.request.urlopen(urllib.request.Request(url, body, headers or {}, method=method), timeout=60) as reply:
+        return bytes(reply.read())
+
+
+def request_json(method: str, url: str, document: object = None, headers: dict[str, str] | None = None) -> Any:
+    body = None if document is None else json.dumps(document).encode()
+    return json.loads(request(method, url, body, {"Accept": "application/json", **(headers or {})}) or b"null")
+
+
+def eventually(condition: Callable[[], T | None], description: str) -> T:
+    """Wait for a true result, and return it. A failed request counts as false."""
+
+    def attempt() -> T | None:
+        try:
+            return condition()
+        except OSError:
+            return None
+
+    return wait_for(attempt, description, TIMEOUT_S)

@@ -1,0 +1,387 @@
+"""A real Kubernetes that keeps its data in coordd, and on which coordd runs: python -m tests.compat.clients.kubernetes_cluster
+
+Its API server logs in by certificate, at two agents. On its one node run the image, configs/containers/kubernetes.yaml and the
+commands of docs/kubernetes.md, as they stand. Services and keys must outlive agents and servers whose pods are replaced, and a
+new image. The API server's log must have no complaint about its storage.
+
+All of it has network, processes and mounts of its own, which end with this program. It needs root and the programs of `NEEDS`.
+"""
+
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from coordd.testing import Cluster
+from tests.compat.clients.containers import ROOT, built_image, podman
+from tests.compat.clients.packages import FOLDER, LeftOutError
+from tests.e2e.agents import AgentProcess, coordctl
+from tests.e2e.cluster import wait_for
+from tests.support.ports import own_ports
+from tests.support.runner.needs import is_there
+
+__all__ = ["ISOLATED_ADDRESS", "installed", "run", "run_isolated", "storage"]
+
+NEEDS = (
+    "root",
+    "mounts",
+    "conntrack",
+    "containerd",
+    "iptables",
+    "jq",
+    "micromamba",
+    "mmdebstrap",
+    "openssl",
+    "podman",
+    "runc",
+)
+PROGRAMS = FOLDER / "kubernetes" / "bin"
+MANIFEST, SERVERS = ROOT / "configs" / "containers" / "kubernetes.yaml", 3
+IMAGE, NEXT_IMAGE, PAUSE = "localhost/coordd-tests:1", "localhost/coordd-tests:next", "localhost/coordd-pause:1"
+GROUP = "coordd-tests"
+"""The control group of all pods."""
+PATIENCE_S = 300.0
+ISOLATED_ADDRESS = "10.199.0.1"
+"""A second address of the loopback interface in `run_isolated`."""
+COMPLAINTS = (
+    r".*(?:RequestWatchProgress feature|Cache consistency check error|compact failed|etcdserver:|desc = coordd:).*"
+)
+
+STORAGE_POLICY = """
+key_prefix "/registry/" { policy = "write" }
+key "compact_rev_key" { policy = "write" }
+session_prefix "" { policy = "write" }
+operator = "write"
+"""
+AGENT_POLICY = 'node_prefix "" { policy = "write" } service_prefix "" { policy = "write" }'
+CONTAINERD = """
+version = 2
+[plugins."io.containerd.grpc.v1.cri"]
+sandbox_image = "%s"
+restrict_oom_score_adj = true
+[plugins."io.containerd.grpc.v1.cri".cni]
+bin_dir = "/usr/lib/cni"
+conf_dir = "%s"
+"""
+NETWORK = """{"cniVersion": "0.4.0", "name": "pods", "plugins": [{"type": "bridge", "bridge": "cni0", "isGateway": true,
+"hairpinMode": true, "ipam": {"type": "host-local", "ranges": [[{"subnet": "10.244.0.0/24"}]], "routes": [{"dst": "0.0.0.0/0"}]}}
+]}"""
+KUBELET = """
+apiVersion: kubelet.config.k8s.io/v1beta1
+kind: KubeletConfiguration
+authentication: {anonymous: {enabled: true}, webhook: {enabled: false}}
+authorization: {mode: AlwaysAllow}
+cgroupDriver: cgroupfs
+cgroupRoot: /%s
+cgroupsPerQOS: false
+enforceNodeAllocatable: []
+failCgroupV1: false
+failSwapOn: false
+localStorageCapacityIsolation: false
+containerRuntimeEndpoint: unix:///run/containerd/containerd.sock
+clusterDNS: [10.199.0.1]
+clusterDomain: cluster.local
+resolvConf: %s
+"""
+USER = """
+apiVersion: v1
+kind: Config
+clusters: [{name: c, cluster: {server: "https://127.0.0.1:6443", insecure-skip-tls-verify: true}}]
+users: [{name: u, user: {token: admintoken}}]
+contexts: [{name: x, context: {cluster: c, user: u}}]
+current-context: x
+"""
+NAMES = """.:53 {
+    errors
+    kubernetes cluster.local {
+        kubeconfig admin.conf
+    }
+}
+"""
+VOLUME = """
+---
+apiVersion: v1
+kind: PersistentVolume
+metadata: {name: pv%d}
+spec:
+  capacity: {storage: 5Gi}
+  accessModes: [ReadWriteOnce]
+  local: {path: %s}
+  nodeAffinity: {required: {nodeSelectorTerms: [{matchExpressions: [{key: kubernetes.io/hostname, operator: Exists}]}]}}
+"""
+
+
+NODE_BEGINS = (
+    "containerd --config containerd.toml",
+    "kube-apiserver --service-account-key-file=account.key --service-account-signing-key-file=account.key"
+    " --service-account-issuer=https://kubernetes.default.svc --advertise-address=10.199.0.1 --cert-dir=certificates"
+    " --token-auth-file=tokens --authorization-mode=RBAC --service-cluster-ip-range=10.96.0.0/16"
+    " --kubelet-preferred-address-types=InternalIP",
+)
+NODE_JOINS = (
+    "kube-controller-manager --kubeconfig=admin.conf --leader-elect=false --service-account-private-key-file=account.key"
+    " --use-service-account-credentials --root-ca-file=certificates/apiserver.crt --cert-dir=manager",
+    "kube-scheduler --kubeconfig=admin.conf --leader-elect=false --cert-dir=scheduler",
+    "coredns -conf Corefile",
+    "kubelet --kubeconfig=admin.conf --config=kubelet.yaml --hostname-override=node1 --node-ip=10.199.0.1",
+    "kube-proxy --kubeconfig=admin.conf --hostname-override=node1 --cluster-cidr=10.244.0.0/16 --conntrack-max-per-core=0"
+    " --conntrack-tcp-timeout-established=0 --conntrack-tcp-timeout-close-wait=0",
+)
+
+
+class Node:
+    """All parts of Kubernetes, on one node."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.environment = {
+            **os.environ,
+            "KUBECONFIG": f"{folder}/admin.conf",
+            "PATH": f"{PROGRAMS}:{os.environ['PATH']}",
+        }
+
+    def begin(self, command: str, *more: str) -> None:
+        words = [*command.split(), *more]
+        with (self.folder / f"{words[0]}.log").open("wb") as log:
+            subprocess.Popen(words, env=self.environment, cwd=self.folder, stdout=log, stderr=log)
+
+    def shell(self, script: str, *, check: bool = True) -> str:
+        """Type these lines."""
+        done = subprocess.run(
+            ["bash", "-euo", "pipefail", "-c", script],
+            env=self.environment,
+            cwd=ROOT,
+            stdout=subprocess.PIPE,
+            text=True,
+            timeout=PATIENCE_S,
+            check=check,
+        )
+        return done.stdout.strip()
+
+    def start(self, storage: list[str]) -> None:
+        for name, text in {
+            "admin.conf": USER,
+            "containerd.toml": CONTAINERD % (PAUSE, self.folder / "cni"),
+            "cni/10.conflist": NETWORK,
+            "kubelet.yaml": KUBELET % (GROUP, self.folder / "resolv.conf"),
+            "resolv.conf": "nameserver 10.199.0.1\n",
+            "Corefile": NAMES,
+            "coordd.yaml": MANIFEST.read_text().replace("image: coordd\n", f"image: {IMAGE}\n"),
+            "tokens": 'admintoken,admin,1,"system:masters"\n',
+        }.items():
+            (self.folder / name).parent.mkdir(exist_ok=True)
+            (self.folder / name).write_text(text)
+        self.shell(
+            "ip link set lo up; ip link add br0 type bridge; ip link set br0 up; ip address add 10.199.0.1/24 dev br0;"
+            "ip route add default via 10.199.0.254; sysctl -qw net.ipv4.ip_forward=1;"
+            f"openssl genrsa -out {self.folder}/account.key 2048"
+        )
+        for command in NODE_BEGINS:
+            self.begin(command, *(storage if command.startswith("kube-apiserver") else ()))
+        self.await_shell("kubectl get --raw /readyz")
+        self.await_shell(f"ctr -n k8s.io images import {self.folder}/images.tar")
+        for command in NODE_JOINS:
+            self.begin(command)
+        volumes = [self.folder / "volumes" / str(number) for number in range(5)]
+        for number, volume in enumerate(volumes):
+            volume.mkdir(parents=True)
+            (self.folder / "volumes.yaml").open("a").write(VOLUME % (number, volume))
+        self.shell(f"kubectl apply -f {self.folder}/volumes.yaml")
+        self.await_shell("kubectl wait --for=condition=Ready node/node1")
+
+    def await_shell(self, script: str) -> None:
+        wait_for(lambda: self._is_done(script), script, PATIENCE_S)
+
+    def _is_done(self, script: str) -> bool:
+        done = subprocess.run(["bash", "-c", script], env=self.environment, capture_output=True, text=True, check=False)
+        return not done.returncode
+
+
+@contextmanager
+def storage(host: str = "127.0.0.1") -> Iterator[list[str]]:
+    """A server with access control, and two agents with etcd's API. Yields what the API server is told of them."""
+    with Cluster() as cluster:
+        files = cluster.folder
+        users = files / "users"
+        users.mkdir()
+
+        def ctl(*words: object) -> None:
+            done = coordctl(cluster, "--token-file", str(files / "root"), *map(str, words))
+            assert not done.returncode, done.stderr
+
+        (files / "root").touch(0o600)
+        (files / "root").write_text(json.loads(coordctl(cluster, "acl", "bootstrap", "-o", "json").stdout)["secret"])
+        ctl("acl", "policy", "write", "kubernetes", STORAGE_POLICY)
+        ctl("acl", "policy", "write", "agents", AGENT_POLICY)
+        ctl("acl", "token", "create", "--policy", "kubernetes", "--out", users / "kube-apiserver")
+        ctl("acl", "token", "create", "--policy", "agents", "--out", files / "agent")
+        ctl("tls", "ca", "create", "--dir", files)
+        ctl("tls", "cert", "create", "host", "--ip", host, "--dir", files)
+        ctl("tls", "cert", "create", "kube-apiserver", "--client", "--dir", files)
+        agents, addresses = [AgentProcess(cluster, name) for name in ("a", "b")], []
+        for agent in agents:
+            agent.configure(f'token_file = "{files / "agent"}"')
+            addresses.append(f"{host}:{own_ports(1)[0]}")
+            with (agent.folder / "agent.toml").open("a") as settings:
+                settings.write(
+                    f'[etcd]\naddress = "{addresses[-1]}"\ntls = true\nusers_dir = "{users}"\nprogress_s = 5\n'
+                    f'[http.tls]\ncert_file = "{files}/host.pem"\nkey_file = "{files}/host-key.pem"\n'
+                    f'client_ca_file = "{files}/ca.pem"\n'
+                )
+            agent.start()
+        try:
+            yield [
+                "--etcd-servers=" + ",".join(f"https://{address}" for address in addresses),
+                f"--etcd-cafile={files}/ca.pem",
+                f"--etcd-certfile={files}/kube-apiserver.pem",
+                f"--etcd-keyfile={files}/kube-apiserver-key.pem",
+            ]
+        finally:
+            for agent in agents:
+                agent.kill()
+
+
+class Operator:
+    """Types what docs/kubernetes.md says, and looks whether services and keys are still there."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._token = ""
+        text = (ROOT / "docs" / "kubernetes.md").read_text()
+        text = text.replace(str(MANIFEST.relative_to(ROOT)), f"{node.folder}/coordd.yaml")
+        self._page = dict(re.findall(r"^##+ (.+)\n(?:(?!#).*\n)*?```sh\n((?:.+\n)+?)```", text, re.MULTILINE))
+        """The first commands below each heading."""
+        self._ctl = next(line for line in text.splitlines() if line.startswith("ctl()"))
+
+    def type(self, heading: str, more: str = "") -> str:
+        print(f"== {heading}", flush=True)
+        return self._type(f"{self._page[heading]}\n{more}")
+
+    def ctl(self, words: str) -> str:
+        return self._type(f"ctl {words}")
+
+    def _type(self, script: str) -> str:
+        return self._node.shell(f"export COORD_TOKEN={self._token}\n{self._ctl}\n{script}")
+
+    def replace(self, pods: str, of: str) -> None:
+        """Delete these pods, and wait for others."""
+        began = time.monotonic()
+        self._node.shell(f"kubectl delete pod {pods}; kubectl rollout status {of}")
+        self.demand_whole()
+        print(f"{pods}: replaced after {time.monotonic() - began:.0f} s, and all is there", flush=True)
+
+    def demand_whole(self) -> None:
+        wait_for(lambda: "web" in self.ctl("services list"), "the service", PATIENCE_S)
+        assert self.ctl("kv get limit") == "10"
+
+    def work(self) -> None:
+        self.type("Run coordd on Kubernetes")
+        self.ctl("services register web --port 80")
+        self.ctl("kv put limit 10")
+        self._replace_all()
+        self._token = self.type("Access control", 'echo "$COORD_TOKEN"').splitlines()[-1]
+        self._replace_all()
+        self._roll_out()
+        self.type("Rotate the secret", "kubectl rollout status daemonset/coordd-agent")
+        self.demand_whole()
+
+    def _roll_out(self) -> None:
+        for pods in ("statefulset/coordd", "daemonset/coordd-agent"):
+            self._node.shell(f"kubectl set image {pods} '*={NEXT_IMAGE}'; kubectl rollout status {pods}")
+        running = "kubectl get pod -o jsonpath='{.items[*].spec.containers[*].image}'"
+        wait_for(
+            lambda: self._node.shell(running).split() == [NEXT_IMAGE] * (SERVERS + 1), "the next image", PATIENCE_S
+        )
+        self.demand_whole()
+        print("another image is rolled out, and all is there", flush=True)
+
+    def _replace_all(self) -> None:
+        self.replace("--selector app=coordd-agent", "daemonset/coordd-agent")
+        self.replace("coordd-0", "statefulset/coordd")
+        self._node.shell("kubectl scale statefulset coordd --replicas=5")
+        for name in ("coordd-3", "coordd-4"):
+            told = f"kubectl logs {name} | grep -o 'operator raft add-peer [^`]*' | tail -n 1 | grep ."
+            self._node.await_shell(told)
+            self.ctl(self._node.shell(told))
+        self._node.shell("kubectl rollout status statefulset/coordd")
+        self.type("Scaling")
+        self.replace("coordd-1", "statefulset/coordd")
+        assert self.ctl("operator raft list-peers").count("coordd-") == SERVERS
+
+
+def _inside(folder: Path) -> None:
+    # The first process of a namespace gets no signal that it does not handle.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit("ended by a signal"))
+    for place in ("/run", "/var/lib", "/var/log"):
+        (folder / place[1:]).mkdir(parents=True)
+        subprocess.run(["mount", "--bind", folder / place[1:], place], check=True)
+    subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+    node = Node(folder)
+    with storage() as options:
+        began = time.monotonic()
+        node.start(options)
+        print(f"a node is ready after {time.monotonic() - began:.0f} s", flush=True)
+        try:
+            Operator(node).work()
+        except BaseException:
+            print(node.shell("kubectl get pod,pv,pvc -A -o wide; kubectl get events | tail -n 40", check=False))
+            raise
+    complaints = set(re.findall(COMPLAINTS, (folder / "kube-apiserver.log").read_text()))
+    assert not complaints, "\n".join(sorted(complaints)[:20])
+
+
+def installed() -> Path:
+    """The folder with Kubernetes' programs."""
+    if not PROGRAMS.exists():
+        packages = ["kubernetes-server", "kubernetes-node", "kubernetes-client", "coredns"]
+        create = ["micromamba", "create", "--quiet", "--yes", "--channel", "conda-forge"]
+        subprocess.run([*create, "--prefix", PROGRAMS.parent, *packages], check=True)
+    return PROGRAMS
+
+
+def run_isolated(module: str, *arguments: str) -> bool:
+    """Run a module that uses Kubernetes' programs, in network and process namespaces of its own.
+    Return whether it succeeds. Raises: LeftOutError."""
+    if not (is_there("mounts") and is_there("micromamba") and is_there("ip")):
+        raise LeftOutError(f"{module} needs root, micromamba and ip")
+    installed()
+    unshare = ["unshare", "--net", "--pid", "--fork", "--mount-proc", "--kill-child"]
+    script = f'ip link set lo up && ip address add {ISOLATED_ADDRESS}/32 dev lo && exec "$@"'
+    command = [*unshare, "sh", "-c", script, "sh", sys.executable, "-m", module, *arguments]
+    return not subprocess.run(command, check=False).returncode
+
+
+def run() -> bool:
+    if missing := [need for need in NEEDS if not is_there(need)]:
+        raise LeftOutError(f"Kubernetes needs {', '.join(missing)}")
+    installed()
+    podman("tag", built_image(), IMAGE)
+    with tempfile.TemporaryDirectory(prefix="kube") as name:
+        folder = Path(name)
+        for image, line in ((PAUSE, 'ENTRYPOINT ["sleep", "infinity"]'), (NEXT_IMAGE, "LABEL next=1")):
+            (folder / "Containerfile").write_text(f"FROM {IMAGE}\n{line}\n")
+            podman("build", "-t", image, name)
+        podman("save", "--multi-image-archive", "-o", f"{folder}/images.tar", IMAGE, NEXT_IMAGE, PAUSE)
+        own = ["unshare", "--net", "--mount", "--pid", "--fork", "--mount-proc", "--kill-child"]
+        try:
+            done = subprocess.run(
+                [*own, sys.executable, "-m", "tests.compat.clients.kubernetes_cluster", name], check=False
+            )
+        finally:
+            for place in Path("/sys/fs/cgroup").glob(f"**/{GROUP}"):
+                subprocess.run(["find", place, "-depth", "-type", "d", "-exec", "rmdir", "{}", ";"], check=False)
+    return not done.returncode
+
+
+if __name__ == "__main__":
+    if sys.argv[1:]:
+        _inside(Path(sys.argv[1]))
+    else:
+        sys.exit(not run())

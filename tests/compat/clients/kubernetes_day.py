@@ -1,0 +1,146 @@
+"""A day of Kubernetes' controllers in ten minutes, while servers die: python -m tests.compat.clients.kubernetes_day [SECONDS]
+
+An API server keeps its data in coordd, at two agents. Its controllers follow deployments that come and go, programs update config
+maps, and the leader is killed twice a minute. No acknowledged update may be missing, who watches must hear of each object in order,
+and the API server's log must have no complaint about its storage.
+
+All of it has a network of its own. It needs root, and kube-apiserver from conda-forge.
+"""
+
+import contextlib
+import json
+import re
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections import Counter
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+from coordd.processes.children import free_ports
+from tests.bench.api_server import MAPS, TOKEN, Client, api_server
+from tests.compat.clients.kubernetes_cluster import COMPLAINTS, installed, run_isolated
+from tests.e2e.agents import AgentProcess
+from tests.e2e.cluster import PATIENCE, ServerCluster, wait_for
+
+__all__ = ["run"]
+
+WRITERS, KILL_EVERY_S = 6, 30.0
+DEPLOYMENTS = "/apis/apps/v1/namespaces/default/deployments"
+CONTROLLERS = "kube-controller-manager --kubeconfig=admin.json --leader-elect=false --cert-dir=manager --secure-port=0"
+
+
+def deployment(name: str) -> dict[str, Any]:
+    labels = {"app": name}
+    pod = {"metadata": {"labels": labels}, "spec": {"containers": [{"name": "a", "image": "a"}]}}
+    return {"metadata": {"name": name}, "spec": {"replicas": 3, "selector": {"matchLabels": labels}, "template": pod}}
+
+
+class Programs:
+    """They work with the API server for some time, and note what it has acknowledged and told."""
+
+    def __init__(self, port: int, seconds: float) -> None:
+        self.port = port
+        self.until = time.monotonic() + seconds
+        self.acknowledged: dict[str, int] = {}
+        self.told: dict[str, list[int]] = {}
+        self.errors = Counter[str]()
+        self.writes = 0
+
+    def update(self, number: int) -> None:
+        client, name, value = Client(self.port), f"day{number}", 0
+        client.ask("POST", MAPS, {"metadata": {"name": name}, "data": {"value": "0"}})
+        while time.monotonic() < self.until:
+            value += 1
+            try:
+                client.ask("PUT", f"{MAPS}/{name}", {"metadata": {"name": name}, "data": {"value": str(value)}})
+                self.acknowledged[name] = value
+                self.writes += 1
+            except RuntimeError as error:
+                self.errors[str(error)[:200]] += 1
+
+    def deploy(self) -> None:
+        client, number = Client(self.port), 0
+        while time.monotonic() < self.until:
+            try:
+                client.ask("POST", DEPLOYMENTS, deployment(f"app{number}"))
+                if number >= 10:
+                    client.ask("DELETE", f"{DEPLOYMENTS}/app{number - 10}")
+            except RuntimeError as error:
+                self.errors[str(error)[:200]] += 1
+            number += 1
+            time.sleep(1)
+
+    def watch(self, revision: str) -> None:
+        while time.monotonic() < self.until + PATIENCE:
+            with contextlib.suppress(OSError):  # the API server has ended
+                for line in Client(self.port).lines(f"{MAPS}?watch=1&resourceVersion={revision}"):
+                    changed = json.loads(line)["object"]
+                    revision = changed["metadata"]["resourceVersion"]
+                    if "value" in changed.get("data", {}):
+                        self.told.setdefault(changed["metadata"]["name"], []).append(int(changed["data"]["value"]))
+            time.sleep(0.2)
+
+
+def _inside(seconds: float) -> None:
+    with tempfile.TemporaryDirectory() as name, ServerCluster(Path(name) / "servers") as cluster, ExitStack() as stack:
+        cluster.bootstrap()
+        folder, addresses = Path(name), []
+        for agent in (AgentProcess(cluster, "a"), AgentProcess(cluster, "b")):
+            addresses.append(f"127.0.0.1:{free_ports(1)[0]}")
+            with (agent.folder / "agent.toml").open("a") as settings:
+                settings.write(f'[etcd]\naddress = "{addresses[-1]}"\nprogress_s = 5\n')
+            agent.start()
+            stack.callback(agent.kill)
+        port = stack.enter_context(api_server(["--etcd-servers=http://" + ",http://".join(addresses)], folder))
+        at = {"server": f"https://127.0.0.1:{port}", "insecure-skip-tls-verify": True}
+        user = {"clusters": [{"name": "c", "cluster": at}], "users": [{"name": "u", "user": {"token": TOKEN}}]}
+        context = {"contexts": [{"name": "x", "context": {"cluster": "c", "user": "u"}}], "current-context": "x"}
+        (folder / "admin.json").write_text(json.dumps({"apiVersion": "v1", "kind": "Config", **user, **context}))
+        words = CONTROLLERS.split()
+        with (folder / "manager.log").open("wb") as log:
+            manager = subprocess.Popen([installed() / words[0], *words[1:]], cwd=folder, stdout=log, stderr=log)
+        stack.callback(manager.wait)
+        stack.callback(manager.kill)
+
+        programs = Programs(port, seconds)
+        begin = Client(port).ask("GET", MAPS)["metadata"]["resourceVersion"]
+        threading.Thread(target=programs.watch, args=(begin,), daemon=True).start()
+        threads = [threading.Thread(target=programs.update, args=(number,)) for number in range(WRITERS)]
+        threads.append(threading.Thread(target=programs.deploy))
+        for thread in threads:
+            thread.start()
+        while time.monotonic() + KILL_EVERY_S < programs.until:
+            time.sleep(KILL_EVERY_S)
+            leader = cluster.leader()
+            leader.kill()
+            leader.start()
+        for thread in threads:
+            thread.join()
+        there = {one["metadata"]["name"]: one["data"] for one in Client(port).ask("GET", MAPS)["items"]}
+        print(f"{programs.writes} updates; refused: {dict(programs.errors) or 'none'}", flush=True)
+        assert len(programs.acknowledged) == WRITERS
+        for name_of_map, value in programs.acknowledged.items():
+            assert int(there[name_of_map]["value"]) >= value, f"{name_of_map} has lost an update"
+        wait_for(
+            lambda: all(str(programs.told[one][-1]) == there[one]["value"] for one in programs.acknowledged),
+            "the watch's last events",
+        )
+        for values in programs.told.values():
+            assert values == sorted(set(values)), "a watch was told twice, or in another order"
+        complaints = set(re.findall(COMPLAINTS, (folder / "log").read_text()))
+        assert not complaints, "\n".join(sorted(complaints)[:20])
+
+
+def run(seconds: float = 600) -> bool:
+    return run_isolated("tests.compat.clients.kubernetes_day", str(seconds), "inside")
+
+
+if __name__ == "__main__":
+    if sys.argv[2:]:
+        _inside(float(sys.argv[1]))
+    else:
+        sys.exit(not run(*map(float, sys.argv[1:])))

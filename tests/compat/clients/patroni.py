@@ -1,0 +1,258 @@
+"""Patroni with two PostgreSQL servers, each with an agent, and three servers of ours, through Consul's API or etcd's. There are
+never two writers.
+
+The leader of our servers is killed: nothing changes. One PostgreSQL is cut off from its agent: the other takes over. A
+switch-over gives the lead back. The host of the leader fails: the other takes over again.
+
+PostgreSQL comes from Debian's package `postgresql`. It does not run as root, so root runs it as the user of that package.
+"""
+
+import contextlib
+import itertools
+import json
+import os
+import pwd
+import shutil
+import subprocess
+import tempfile
+import time
+import urllib.error
+import urllib.request
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import psutil
+
+from tests.compat.clients.cut_link import Link
+from tests.compat.clients.packages import DEBIAN_PYTHON, libraries
+from tests.e2e.agents import AgentProcess
+from tests.e2e.cluster import ServerCluster
+from tests.support.ports import own_ports
+
+__all__ = ["run"]
+
+PACKAGES = ("patroni[etcd3]==4.1.5", "psycopg2-binary")
+ACCOUNT = "postgres" if os.geteuid() == 0 else None
+START_S, FAILOVER_S = 120.0, 90.0
+WRITER = Path(__file__).parent / "plugins" / "postgres_writer.py"
+PASSWORD = {"username": "postgres", "password": "secret"}
+
+
+class _Api(NamedTuple):
+    """Of the agents, through which Patroni works."""
+
+    settings: Callable[[int], dict[str, Any]]
+    """In Patroni's file, for a port of this host."""
+    roles: Callable[["_Node"], dict[str, str]]
+    """Of all that work, as that host sees them."""
+    is_etcd: bool = False
+
+
+class _Node:
+    """A host with an agent and a Patroni with its PostgreSQL, and a client that writes to it all the time."""
+
+    def __init__(self, name: str, folder: Path, cluster: ServerCluster, api: _Api) -> None:
+        self.name = name
+        self.agent = AgentProcess(cluster, name)
+        port = self.agent.http_port
+        if api.is_etcd:
+            (port,) = own_ports(1)
+            with (self.agent.folder / "agent.toml").open("a") as file:
+                file.write(f'[etcd]\naddress = "127.0.0.1:{port}"\n')
+        self.agent.start()
+        self.link = Link(port)
+        self._folder = folder / name
+        self._environment = {**os.environ, "PYTHONPATH": str(folder / "libraries")}
+        self._folder.mkdir()
+        self.port, self.rest = own_ports(2)
+        data = self._folder / "data"
+        config = {
+            "scope": "pg",
+            "name": name,
+            "restapi": {"listen": f"127.0.0.1:{self.rest}", "connect_address": f"127.0.0.1:{self.rest}"},
+            **api.settings(self.link.port),
+            "bootstrap": {
+                "dcs": {"ttl": 20, "loop_wait": 1, "retry_timeout": 3, "postgresql": {"use_pg_rewind": True}},
+                "initdb": [{"encoding": "UTF8"}, "data-checksums"],
+            },
+            "postgresql": {
+                "listen": f"127.0.0.1:{self.port}",
+                "connect_address": f"127.0.0.1:{self.port}",
+                "data_dir": str(data),
+                "bin_dir": str(_programs()),
+                "pgpass": str(self._folder / "pgpass"),
+                "pg_hba": [
+                    "local all all trust",
+                    "host all all 127.0.0.1/32 md5",
+                    "host replication all 127.0.0.1/32 md5",
+                ],
+                "authentication": {"superuser": PASSWORD, "replication": PASSWORD, "rewind": PASSWORD},
+                "parameters": {
+                    "unix_socket_directories": str(self._folder),
+                    "shared_buffers": "16MB",
+                    "log_min_messages": "fatal",
+                },
+            },
+        }
+        (self._folder / "patroni.yml").write_text(json.dumps(config))  # JSON is YAML
+        _give_to_account(self._folder)
+        self._patroni: subprocess.Popen[bytes] | None = None
+        self._written = self._folder / "written"
+        with self._written.open("wb") as output:
+            self._writer = subprocess.Popen(
+                [DEBIAN_PYTHON, WRITER, str(self.port)], stdout=output, env=self._environment
+            )
+
+    def start(self) -> None:
+        with (self._folder / "patroni.log").open("ab") as log:
+            self._patroni = subprocess.Popen(
+                [DEBIAN_PYTHON, "-m", "patroni", self._folder / "patroni.yml"],
+                stdout=log,
+                stderr=log,
+                cwd=self._folder,
+                env=self._environment,
+                user=ACCOUNT,
+                group=ACCOUNT,
+                extra_groups=[] if ACCOUNT else None,
+                start_new_session=True,
+            )
+
+    def writes(self) -> list[tuple[float, float]]:
+        """Begin and end of each write that was acknowledged."""
+        lines = self._written.read_text().rpartition("\n")[0].splitlines()
+        return [(float(begin), float(end)) for begin, end in map(str.split, lines)]
+
+    def kill(self) -> None:
+        """All of it, as when the host fails."""
+        self.agent.kill()
+        assert self._patroni is not None
+        server = psutil.Process(int((self._folder / "data" / "postmaster.pid").read_text().split()[0]))
+        for process in [psutil.Process(self._patroni.pid), server, *server.children(recursive=True)]:
+            with contextlib.suppress(psutil.NoSuchProcess):
+                process.kill()
+        self._patroni.wait()
+
+    def end(self) -> None:
+        self._writer.kill()
+        self._writer.wait()
+        if self._patroni is not None and self._patroni.poll() is None:
+            self._patroni.terminate()
+            self._patroni.wait(START_S)
+        self.link.close()
+        self.agent.kill()
+
+    def log(self) -> str:
+        file = self._folder / "patroni.log"
+        return file.read_text(errors="replace") if file.exists() else ""
+
+
+def run() -> bool:
+    consul = _Api(lambda port: {"consul": {"host": f"127.0.0.1:{port}", "register_service": True}}, _registered)
+    # `use_proxies`: else Patroni goes on with the agent's own address, past the link that is cut.
+    etcd3 = _Api(lambda port: {"etcd3": {"host": f"127.0.0.1:{port}", "use_proxies": True}}, _members, is_etcd=True)
+    return all(_run(api) for api in (consul, etcd3))
+
+
+def _run(api: _Api) -> bool:
+    folder = Path(tempfile.mkdtemp(prefix="patroni"))
+    folder.chmod(0o755)
+    nodes: list[_Node] = []
+    try:
+        # The account may not reach into this checkout.
+        shutil.copytree(libraries("patroni", *PACKAGES), folder / "libraries")
+        with ServerCluster(folder / "servers") as cluster:
+            cluster.bootstrap()
+            try:
+                nodes += [_Node("a", folder, cluster, api), _Node("b", folder, cluster, api)]
+                _fail_over(cluster, nodes[0], nodes[1], api.roles)
+            finally:
+                for node in nodes:
+                    node.end()
+    except BaseException:
+        for node in nodes:
+            print(f"--- {node.name}\n{node.log()[-6000:]}")
+        raise
+    finally:
+        shutil.rmtree(folder, ignore_errors=True)
+    return True
+
+
+def _fail_over(cluster: ServerCluster, first: _Node, second: _Node, roles: Callable[[_Node], dict[str, str]]) -> None:
+    first.start()
+    _until("the first accepts writes", lambda: bool(first.writes()), START_S)
+    second.start()
+    _until("the second follows", lambda: roles(first).get("b") == "replica", START_S)
+
+    leader = cluster.leader()
+    leader.kill()
+    cluster.leader()
+    leader.start()
+    seen = len(first.writes())
+    _until("the first goes on with another leader of our servers", lambda: len(first.writes()) > seen, START_S)
+
+    first.link.cut()
+    _until("the second takes over from one that is cut off", lambda: bool(second.writes()), FAILOVER_S)
+    first.link.mend()
+    _until("the first follows", lambda: roles(first).get("a") == "replica", FAILOVER_S)
+
+    seen = len(first.writes())
+    _until("a switch-over is accepted", lambda: _switch_over(second, first), FAILOVER_S)
+    _until("the first has the lead back", lambda: len(first.writes()) > seen, FAILOVER_S)
+    _until("the second follows again", lambda: roles(first).get("b") == "replica", FAILOVER_S)
+
+    seen = len(second.writes())
+    first.kill()
+    _until("the second takes over from a host that failed", lambda: len(second.writes()) > seen, FAILOVER_S)
+
+    turns = sorted((*write, node.name) for node in (first, second) for write in node.writes())
+    changes = [(one, other) for one, other in itertools.pairwise(turns) if one[2] != other[2]]
+    assert [other[2] for _, other in changes] == ["b", "a", "b"], f"they took turns: {changes}"
+    assert all(one[1] < other[0] for one, other in changes), f"both wrote at once: {changes}"
+    for one, other in changes:
+        print(f"{one[2]} wrote until {other[0] - one[1]:.1f} s before {other[2]} did")
+
+
+def _registered(node: _Node) -> dict[str, str]:
+    """What Patroni has registered as its service, whose checks pass, by that host's agent."""
+    with urllib.request.urlopen(f"{node.agent.http}/v1/health/service/pg?passing", timeout=START_S) as reply:
+        found = json.load(reply)
+    return {one["Service"]["ID"].rpartition("/")[2]: one["Service"]["Tags"][0] for one in found}
+
+
+def _members(node: _Node) -> dict[str, str]:
+    """What Patroni there has read of its cluster."""
+    with urllib.request.urlopen(f"http://127.0.0.1:{node.rest}/cluster", timeout=START_S) as reply:
+        found = json.load(reply)["members"]
+    return {one["name"]: one["role"] for one in found if one["state"] in ("running", "streaming")}
+
+
+def _switch_over(leader: _Node, candidate: _Node) -> bool:
+    """Patroni refuses it until the candidate has caught up."""
+    wanted = json.dumps({"leader": leader.name, "candidate": candidate.name}).encode()
+    try:
+        urllib.request.urlopen(f"http://127.0.0.1:{leader.rest}/switchover", wanted, timeout=START_S).close()
+    except urllib.error.HTTPError as error:
+        print(f"no switch-over yet: {error.read().decode()}")
+        return False
+    return True
+
+
+def _until(what: str, look: Callable[[], bool], seconds: float) -> None:
+    began = time.monotonic()
+    while not look():
+        assert time.monotonic() - began < seconds, f"not within {seconds:.0f} s: {what}"
+        time.sleep(0.1)
+    print(f"{time.monotonic() - began:5.1f} s: {what}", flush=True)
+
+
+def _programs() -> Path:
+    return max(Path("/usr/lib/postgresql").glob("*/bin"), key=lambda folder: int(folder.parent.name))
+
+
+def _give_to_account(folder: Path) -> None:
+    if ACCOUNT:
+        account = pwd.getpwnam(ACCOUNT)
+        for path in (folder, *folder.iterdir()):
+            os.chown(path, account.pw_uid, account.pw_gid)
+    folder.chmod(0o700)

@@ -1,0 +1,360 @@
+"""Differences that are meant, and those between the Consul that Debian has (1.8) and later ones."""
+
+import re
+from typing import NamedTuple
+
+from tests.compat.differential.differences import Difference
+from tests.compat.differential.steps import Step
+
+__all__ = ["is_accepted"]
+
+
+class Accepted(NamedTuple):
+    request: str
+    """Pattern for the beginning of the request, as `Step` prints it."""
+    difference: str
+    """Pattern for the whole of the printed difference."""
+    reason: str
+
+
+_CATALOG = "GET /v1/(catalog|health|query)/|PUT /v1/txn"
+_SOA = "consul. 0 IN SOA .*"
+_NOBODY = "an address that nobody has is no failure"
+_OTHER_FAMILY = "later versions put an address of another type than the one asked for beside the answer"
+_ALIAS_TTL = "what stands behind a node's host name holds as long as the node's own record"
+_WANTED = "where a host name leads to addresses of both families, those that were asked for are enough"
+
+_OF_TRANSACTIONS = (
+    Accepted(
+        "(PUT|POST) /v1/(txn|session/create|query|operator|coordinate)",
+        r"body: Consul '(.*json: cannot unmarshal \w+)( .+)? into Go .*', coordd '\1( .+)? into Go .*'",
+        "names of Go's types",
+    ),
+    Accepted(
+        "(PUT|GET) /v1/(txn|query/.*/ex)",
+        r"body\.(Backend|NotModified): Consul nothing, coordd (0|False)",
+        "later versions have it",
+    ),
+    Accepted(_CATALOG, r"body.*\.Type: Consul '', coordd 'tcp'", "checks that a transaction makes have a kind too"),
+    Accepted("PUT /v1/txn.*'N1'", r".*\.ModifyIndex: .*", "another spelling of a node's name changes nothing"),
+    Accepted("GET /v1/health/node/", "index: Consul 'as before', coordd 'higher'", "the node's services have changed"),
+    Accepted("PUT /v1/txn", r".*\.Tags: Consul \[\], coordd None", "an empty list is kept as none"),
+    Accepted("PUT /v1/txn.*{}", ".*OpIndex.*", "an operation without anything in it is counted"),
+    Accepted(_CATALOG, r".*\.ServiceName: Consul '.+', coordd ''", "it follows from the service's id"),
+    Accepted("PUT /v1/txn", ".*Invalid service address.*", "a service without a name is refused for that alone"),
+)
+
+_ACL = "(GET|PUT) /v1/acl/"
+_OF_ACCESS_CONTROL = (
+    Accepted("", "body: Consul 'Permission denied.*, coordd .Permission denied: .*", "it says what the token lacks"),
+    Accepted(_ACL, r"body: Consul '(.* cannot unmarshal) .*', coordd '\1 .*'", "names of Go's types"),
+    Accepted(
+        "(GET|PUT) /v1/(agent|catalog/deregister)",
+        "status: Consul 403, coordd 404",
+        "what the token may not see does not exist for it",
+    ),
+    Accepted(
+        "PUT /v1/catalog/register",
+        "(status: Consul 200, coordd 403|body: Consul True, coordd '')",
+        "to change nothing takes a right, too",
+    ),
+    Accepted(
+        "PUT /v1/txn .*'(Service|Check)': .*'delete'",
+        "(status|body.*): .*",
+        "it takes the same rights as /v1/catalog/deregister, and not those on a name that the asker gives",
+    ),
+    Accepted(
+        "GET /v1/catalog/node/", r"body\.Services(\.[^.]+)?: .*", "until 1.10 a service's id was judged, not its name"
+    ),
+    Accepted(
+        "(GET /v1/acl/policy/|PUT .*/clone)", "(status|body): Consul (403|'ACL not found'), coordd .*", "as in 1.21"
+    ),
+    Accepted("GET /v1/acl/tokens", r"body.*\.SecretID: Consul nothing, coordd .*", "later versions show it"),
+    Accepted(
+        "GET /v1/acl/token", r"body.*\.Description: Consul 'Master Token', coordd .*", "its name in later versions"
+    ),
+    Accepted("GET /v1/acl/polic", r"body.*\.Rules: Consul '\\nacl = .*", "the built-in policy in other words"),
+    Accepted(
+        _ACL, "body: Consul .(.*)Only alphanumeric .*, coordd .\\1Only lowercase .*", "the text of later versions"
+    ),
+    Accepted(
+        _ACL, "body: Consul .(Failed to parse ACL rules:|Invalid [a-z]+ policy:) .*, coordd .\\1 .*", "in plainer words"
+    ),
+    Accepted(
+        _ACL, "body: Consul .Invalid .*: .*Name.*, coordd 'failed acl .* lookup: .*", "of several faults another one"
+    ),
+    Accepted(
+        r"GET /v1/acl/\w+\?(policy|role)", r"body: Consul \[.*\], coordd \[\]", "what was taken away is still found"
+    ),
+    Accepted(
+        "PUT /v1/txn", r"body.Results: Consul \[.*, coordd nothing", "services are shown to who may read their node"
+    ),
+    Accepted(r"PUT /v1/acl/token.*'ExpirationTTL': [\[{]", "(status|body): .*", "a list is no duration"),
+    Accepted("PUT /v1/acl/token", "body: Consul .*parsing time .*", "in other words"),
+    Accepted(
+        "PUT /v1/acl/(policy|role)/",
+        r"(status: Consul 500.*|headers.Content-Type: Consul 'text.*|"
+        "body: Consul '.* already exists', coordd ({|'Failed to parse).*)",
+        "a name may get other capitals",
+    ),
+    Accepted(
+        "PUT /v1/acl/policy/0000",
+        "body: Consul '(.* already exists|Changing the Datacenters .*)', coordd 'Changing .* not permitted'",
+        "of several faults another one",
+    ),
+    Accepted("GET /v1/acl/policies", r"body.*\.Datacenters: Consul \[\], coordd None", "an empty list is kept as none"),
+    Accepted(
+        "PUT /v1/acl/policy/ ",
+        "body: Consul 'Bad request: Policy ID in URL.*, coordd 'Bad request: Cannot specify the ID .*",
+        "without an id it creates one",
+    ),
+    Accepted(
+        r"(GET|PUT) /v1/acl/(role|token)",
+        r"body.*\.(Policies|Roles)\[.\]\.Name: .*",
+        "a link has its target's present name",
+    ),
+    Accepted(
+        "PUT /v1/acl/role",
+        "body: Consul '(Service|Node) identity .*', coordd 'No such ACL policy with ID .*",
+        "of several faults another one may be named first",
+    ),
+    Accepted(_ACL, "body: Consul 'No such policy with ID: .*, coordd 'No such ACL policy with ID .*", "as for tokens"),
+    Accepted(
+        "GET /v1/coordinate/node",
+        r"(status: Consul 200, coordd 404|body: Consul \[.*, coordd (''|\[\]))",
+        "an agent measures for some seconds first",
+    ),
+    Accepted("GET /v1/query/", "status: Consul 404, coordd 403", "what is hidden is answered as what does not exist"),
+    Accepted("GET /v1/coordinate/datacenters", ".*", "it shows nodes that the token may see"),
+)
+
+_OF_SESSIONS = (
+    Accepted(
+        "PUT /v1/kv/.*acquire=",
+        "(body|status|headers.Content-Type): Consul (False|200|'application/json'), coordd (.*session.*|[45]00|'text/plain.*')",
+        "that a session is dead is told at once, and not only after the lock delay",
+    ),
+    Accepted(
+        "(GET|PUT) /v1/session/",
+        r"body.*\.Node: Consul 'N1', coordd 'n1'",
+        "a node keeps the first spelling of its name",
+    ),
+    Accepted(
+        "(GET|PUT) /v1/session/", r"body.*\.LockDelay: Consul 1000, coordd 0", "a lock delay is kept in milliseconds"
+    ),
+    Accepted(
+        "(GET|PUT) /v1/session/",
+        r"body.*\.(Checks: Consul \[.*\], coordd nothing|NodeChecks: Consul \['c1'(, 'c1')?\], coordd \[.*'c1'.*)",
+        "all checks are shown once, and under their new name",
+    ),
+    Accepted(
+        "PUT /v1/session/create .*'(Node)?Checks': \\[None",
+        "body: Consul .Missing check 'serfHealth' .*, coordd .Missing check '' .*",
+        "null in a list is an empty name",
+    ),
+    Accepted(
+        "GET /v1/session/info/",
+        "index: Consul 'higher', coordd 'as before'",
+        "another session wakes nobody here",
+    ),
+    Accepted("(GET|PUT) /v1/session/", r"body.*\.NodeChecks: Consul None, coordd \[\]", "no checks are an empty list"),
+    Accepted(
+        "(GET|PUT) /v1/session/", r"body.*\.ServiceChecks: Consul \[\], coordd None", "no checks of services are none"
+    ),
+    Accepted(
+        "GET /v1/session/", r"body.*\.LockDelay: Consul -\d+, coordd -\d+", "Consul takes -1s for a number of seconds"
+    ),
+)
+
+_OF_OPERATIONS = (
+    Accepted(
+        "PUT /v1/operator/autopilot/",
+        "body: Consul .Bad request: Error parsing .*, coordd .Bad request: Error parsing .*",
+        "what is no duration is told in other words",
+    ),
+    Accepted(
+        "PUT /v1/(operator/autopilot|coordinate)/",
+        "(status: Consul 200|headers.Content-Type: Consul [^,]+|body: Consul (True|False|'')), coordd "
+        "([45]00|'text/plain.*'|'invalid coordinate'|'.*the numbers of these settings.*')",
+        "times below 0 and distances of centuries are refused",
+    ),
+    Accepted("GET /v1/event/list.*(node|service|tag)=", "body: .*", "events are chosen as Consul's documentation says"),
+    Accepted(
+        "GET /v1/operator/autopilot/configuration",
+        r"body\.\w+: Consul (False|0|'0s'), coordd (True|250|'200ms'|'10s')",
+        "in later versions what is left out has its default",
+    ),
+    Accepted("(GET|PUT) /v1/event/", r"body.*LTime: .*", "it is the index of the change"),
+    Accepted("GET /v1/event/list", "index: .*", "it is made of the last event's id"),
+    Accepted(
+        "GET /v1/operator/autopilot/configuration", r"body\.(Create|Modify)Index: .*", "who made the first settings"
+    ),
+)
+
+_OF_QUERIES = (
+    Accepted(
+        "GET /v1/query/.*/execute", r"body\.Nodes\[0\]\.Service\.(Meta\..*|Port|Tags): .*", "the servers themselves"
+    ),
+    Accepted("GET /v1/query", r"body.*\.\w+: Consul (\[\]|{}), coordd None", "none is shown, whoever gave it"),
+    Accepted(
+        "GET /v1/query", r"body.*\.Token: Consul '.+', coordd ''", "without access control there are no tokens to keep"
+    ),
+    Accepted("GET /v1/query/.*/execute", r"body.*\.ServiceTags: Consul None, coordd \[\]", "as in /v1/health/service"),
+    Accepted("GET /v1/query/.*/execute", r"body.*\.ModifyIndex: .*", "a check is not changed by its service's tags"),
+)
+
+ACCEPTED = (
+    *_OF_OPERATIONS,
+    *_OF_QUERIES,
+    *_OF_TRANSACTIONS,
+    *_OF_SESSIONS,
+    Accepted(
+        "PUT /v1/(txn|session/create)",
+        "body: .* (base64|time:) .* (cannot unmarshal|unknown field) .*|body: .* cannot unmarshal .* (base64|time:) .*",
+        "of several faults another one may be named first",
+    ),
+    Accepted("", "status: Consul 500, coordd 4..", "later versions tell what is the asker's fault"),
+    Accepted(
+        "",
+        r"body.*\.(Backend|ExposedPort|Interval|Mode|NotModified|(Service)?SocketPath|TLSServerName|Timeout): "
+        "Consul nothing, coordd (0|''|False)",
+        "later versions show more fields",
+    ),
+    Accepted(_CATALOG, r"body.*\.Port: Consul 0, coordd nothing", "later versions leave out a port that is 0"),
+    Accepted(_CATALOG, r"body.*\.(Meta|TaggedAddresses): Consul {}, coordd None", "an empty map is kept as none"),
+    Accepted(_CATALOG, r"body.*\.(Node|\w*ID): Consul '(.*)', coordd '(?i:\2)'", "a thing keeps its first spelling"),
+    Accepted("GET /v1/catalog/services", r"body\.[^ ]+\[.\]: Consul '.*', coordd '.*'", "Consul's tags have no order"),
+    Accepted(
+        "GET /v1/catalog/services", "index: Consul 'as before, .*', coordd 'as before'", "Consul's tags have no order"
+    ),
+    Accepted(
+        "GET /v1/health/node/{node}",
+        r"body\[.\]\.Output: Consul '(hello)?', coordd '(hello)?'",
+        "an output that alone has changed is told later, as by Consul with its defaults",
+    ),
+    Accepted("GET /v1/health/checks/", "index: Consul 'as before', coordd 'higher'", "the service has changed"),
+    Accepted("GET /v1/catalog/node/", "index: Consul 'as before', coordd 'higher'", "the node has come and gone"),
+    Accepted("GET /v1/health/state/\\?.*dc=dc9", ".*", "of several faults another one may be named first"),
+    Accepted(
+        "GET /v1/health/(connect|service)/.*(dc=|filter=|passing=x)",
+        "(headers.X-Consul-KnownLeader|index): .*",
+        "as in 1.10",
+    ),
+    Accepted(
+        "PUT /v1/catalog/register",
+        "body: Consul '(failed inserting check|check node).*', coordd .(check|missing check) .*",
+        "of several faults another one may be named first, in plainer words",
+    ),
+    Accepted(
+        "PUT /v1/catalog/register",
+        "body: Consul 'Invalid service address', coordd 'Must provide service name with ID'",
+        "of several faults another one may be named first",
+    ),
+    Accepted("GET /v1/health/", r"body.*\.Service(Tags|Name)(\[.\])?: .*", "a check tells what its service has now"),
+    Accepted("PUT", r"body: Consul '(.* cannot unmarshal) .*', coordd '\1 .*'", "names of Go's types"),
+    Accepted(
+        "GET /v1/(kv|catalog|coordinate|health)/",
+        "index: Consul 'higher', coordd 'as before'",
+        "a neighbour's change wakes nobody here",
+    ),
+    Accepted("GET /v1/kv/.*keys", "index: Consul 'lower', coordd 'higher'", "indexes never go back here"),
+    Accepted("(POST|PUT) /v1/query", "body: Consul (.).*, coordd .raft apply failed: .*", "later versions say so, too"),
+    Accepted(r"(?i)DNS \S+\.node\.", r"body.answer\[\d+\]: Consul '(\S+) 7 (.*)', coordd '\1 0 \2'", _ALIAS_TTL),
+    Accepted(
+        r"DNS (?!.*'(AAAA|ANY)')",
+        r"body.answer: Consul \[.* IN AAAA .*\], coordd \[(?!.* IN AAAA ).* IN CNAME .*\]",
+        _WANTED,
+    ),
+    Accepted("DNS .*'AAAA'", r"body.answer: Consul \[.* IN A .*\], coordd \[(?!.* IN A ).* IN CNAME .*\]", _WANTED),
+    Accepted(
+        "DNS .*'size'",
+        r"body.(answer|additional): Consul \['[^']*', (.*)\], coordd \[\2\]",
+        "the size that was asked for holds for the whole message, with its OPT record",
+    ),
+    Accepted(r"DNS \S+arpa ", "body.rcode: Consul 'SERVFAIL', coordd 'NXDOMAIN'", _NOBODY),
+    Accepted(r"DNS \S+arpa ", r"body.flags: Consul 'QR( RD)? RA( CD)?', coordd 'QR AA( RD)?( CD)?'", _NOBODY),
+    Accepted(r"DNS \S+arpa ", rf"body.authority: Consul \[\], coordd \['{_SOA}'\]", _NOBODY),
+    Accepted(r"(?i)DNS \S+\.addr\.", r"body.answer: Consul \['\S+ 0 IN A.*'\], coordd \[\]", _OTHER_FAMILY),
+    Accepted(r"(?i)DNS \S+\.addr\.", r"body.additional: Consul \[\], coordd \['\S+ 0 IN A.*'\]", _OTHER_FAMILY),
+    Accepted("GET /v1/(catalog|health)/", r"body\b.*\bconsul\b.*", "the servers are told of by what they are"),
+    Accepted("GET /v1/agent/", r"body\b.*\.Datacenter: Consul nothing, coordd 'dc1'", "newer versions tell it too"),
+    Accepted("GET /v1/", r"body\b.*Port: Consul (-1|-5|70000), coordd (0|nothing)", "no such port can be connected to"),
+    Accepted(
+        "PUT /v1/agent/(check|service)/",
+        "body: Consul '(CheckID .*|ServiceID missing)', coordd 'Unknown (check|service) ID .*",
+        "newer versions look for it first",
+    ),
+    Accepted(
+        "PUT /v1/agent/(check|service)/deregister/",
+        "(status: Consul 200, coordd 404|body: Consul '', coordd 'Unknown .*|headers.Content-Type: Consul nothing.*)",
+        "newer versions say that there is no such thing",
+    ),
+    Accepted(
+        "GET /v1/health/node/{node}",
+        r"body\b.*\.DeregisterCriticalServiceAfter: Consul nothing, .*",
+        "the servers do it where the agent is gone",
+    ),
+    Accepted(
+        "", "body: Consul '(.*: no match found), expected: .*', coordd '\\1'", "one parser expects in other words"
+    ),
+    Accepted(
+        "GET /v1/agent/checks",
+        """.*Consul ({}|200|'application/json'|'Selector .*), coordd (.*Selector ".*" is not valid'|400|'text/plain.*)""",
+        "a selector is judged before there are checks",
+    ),
+    Accepted(
+        "", "body: Consul '(.*) HTTP, or TCP checks', coordd '\\1 HTTP, H2PING, or TCP checks'", "newer versions say so"
+    ),
+    Accepted(
+        r"GET /v1/(agent/|health/node/{node})",
+        r"body\b.*\.(ServiceName|ServiceTags): .*",
+        "a check tells its service's name and tags as they are now",
+    ),
+    Accepted(
+        "",
+        "body: Consul 'Request decode failed: json: .*', coordd '.*: time: .*",
+        "of two faults another one is told",
+    ),
+    Accepted(
+        "GET /v1/agent/(self|members)",
+        r"body\b.*(\.DebugConfig|\.Stats|\.Config\.\w+|\.Tags\.\w+|\.Port|\.Meta|\.xDS)\b.*",
+        "what the agent tells of itself",
+    ),
+    Accepted(
+        "GET /v1/coordinate/nodes", r"body: Consul \[.*\], coordd \[\]", "an agent that has just begun has no place yet"
+    ),
+    Accepted("GET /v1/catalog/services.*filter=", ".*", "newer versions have it"),
+    Accepted("GET /v1/agent/members", "body: Consul .*'role': 'consul'.*", "server and agent have names of their own"),
+    Accepted("GET /v1/agent/metrics", r"body\.(Counters|Gauges|Points|Samples|Timestamp)\b.*", "other figures"),
+    Accepted(
+        "GET /v1/(operator|status)/",
+        r"body(\[0\]|\.Servers.*\.(Address|ID|LastIndex|LastTerm|Name|Node|StableSince|Version))?: .*",
+        "other servers",
+    ),
+    Accepted("GET /v1/operator/autopilot/configuration", r"body\.\w+: .*", "what is not given has its default here"),
+    Accepted("GET /v1/catalog/node", r"body\b.*\.ModifyIndex: Consul '<index 0>', coordd '<index 1>'", "told of twice"),
+    Accepted(
+        r"\w+ /v1/acl/",
+        "(body: Consul 'ACL support disabled'|status: Consul 401|headers|index).*",
+        "where access control is off, wrong parameters and methods are told before that",
+    ),
+    Accepted(r"GET /v1/event/list\?.*(consistent|stale)", ".*", "what no other list takes is refused"),
+    Accepted("PUT /v1/query/x", "(body: .*unknown field.*|status: .*)", "a wrong id is told before a wrong body"),
+    Accepted("GET /v1/catalog/datacenters", r"body: Consul '(.*)\[.*', coordd '\1\[\"dc1\"\]'", "-dev indents"),
+    Accepted("(PUT|GET) /v1/event/", r"body\b.*\.LTime: .*", "it is the index of the change"),
+    Accepted("GET /v1/(coordinate|agent/self)", r"body\b.*\bCoord\..*", "places are measured"),
+    Accepted(
+        r"\w+ /v1/.*\bdc=(none|DC2)",
+        "(body: .*, coordd 'No path to datacenter'|status: Consul 40., coordd 500|headers.X-Consul-KnownLeader: .*|index: .*)",
+        "an unknown datacenter is told before what else is wrong",
+    ),
+    Accepted("GET /v1/.*dc=dc2", r"body\b.*\.ModifyIndex: .*", "how the other datacenter's own node came is no matter"),
+    Accepted("", "body: Consul \".*invalid character 'ÿ'.*", "what is no Unicode is read as U+FFFD"),
+    Accepted("PUT", "body: .*, coordd '.*cannot unmarshal number 18446744073709551616 .*", "it fits nowhere"),
+)
+
+
+def is_accepted(step: Step, found: Difference) -> bool:
+    with_token = any(name == "X-Consul-Token" for name, _ in step.headers)
+    rows = (*_OF_ACCESS_CONTROL, *ACCEPTED) if with_token else ACCEPTED
+    return any(re.match(one.request, str(step)) and re.fullmatch(one.difference, str(found)) for one in rows)

@@ -1,0 +1,25 @@
+"""What can be asked, by area: each module has `steps(chance, count)`, and may know nothing of the answers."""
+
+import random
+from collections.abc import Callable
+
+from tests.compat.differential.areas import acl, agent, catalog, dns, kv, ops, permissions, proto, query, session, txn
+from tests.compat.differential.steps import Step
+
+__all__ = ["AREAS", "WITH_ACCESS_CONTROL"]
+
+AREAS: dict[str, Callable[[random.Random, int], list[Step]]] = {
+    "acl": acl.steps,
+    "agent": agent.steps,
+    "catalog": catalog.steps,
+    "dns": dns.steps,
+    "kv": kv.steps,
+    "ops": ops.steps,
+    "proto": proto.steps,
+    "query": query.steps,
+    "rights": permissions.steps,
+    "session": session.steps,
+    "txn": txn.steps,
+}
+WITH_ACCESS_CONTROL: frozenset[str] = frozenset({"acl", "rights"})
+"""Areas whose requests carry tokens: both deny by default, and know the management token of `programs.MANAGEMENT`."""

@@ -1,0 +1,46 @@
+"""Keys, with sessions and locks on them."""
+
+import random
+
+from tests.compat.differential.steps import Step
+
+__all__ = ["steps"]
+
+KEYS = ("a", "a/b", "a/b/c", "a/d", "b", "B", "a%20b", "a%2Fb", "%C3%BC", "a/")
+VALUES = (b"", b"1", b"two", b"\x00\xff", b'{"a": 1}')
+READS = (
+    "",
+    "?recurse",
+    "?keys",
+    "?keys&separator=/",
+    "?raw",
+    "?keys&separator=b",
+    "?recurse&separator=/",
+    "?recurse&raw",
+)
+SESSIONS = ("s1", "s2")
+
+
+def steps(chance: random.Random, count: int) -> list[Step]:
+    made = [Step("PUT", "session/create", {"Behavior": chance.choice(("release", "delete")), "LockDelay": "0s"}, "s1")]
+    made.append(Step("PUT", "session/create", {"Name": "second", "LockDelay": "0s"}, "s2"))
+    return made + [_step(chance) for _ in range(count)]
+
+
+def _step(chance: random.Random) -> Step:
+    key = chance.choice(KEYS)
+    match chance.randrange(10):
+        case 0 | 1 | 2:
+            return Step("GET", f"kv/{chance.choice((key, ''))}{chance.choice(READS)}")
+        case 3 | 4:
+            return Step("PUT", f"kv/{key}{chance.choice(('', '?flags=7', '?cas=0', '?cas=1'))}", chance.choice(VALUES))
+        case 5 | 6:
+            session = chance.choice((*(f"{{{name}}}" for name in SESSIONS), "", "none"))
+            operation = chance.choice(("acquire", "release"))
+            return Step("PUT", f"kv/{key}?{operation}={session}", chance.choice(VALUES))
+        case 7:
+            return Step("DELETE", f"kv/{key}{chance.choice(('', '?recurse', '?cas=0', '?cas=1'))}")
+        case 8:
+            return Step("GET", chance.choice(("session/list", "session/node/{node}", "session/info/{s1}")))
+        case _:
+            return Step("PUT", f"session/{chance.choice(('destroy', 'renew'))}/{{{chance.choice(SESSIONS)}}}")

@@ -1,0 +1,90 @@
+"""`python -m tests.compat.differential.datacenters [--seeds 1..20]`: where two joined clusters answer unlike two datacenters of Consul.
+
+The random requests of the other areas go to `dc1`, and many of them name `dc2`. Shows each difference with the fewest requests that
+lead to it. Ends with 1 if there is one that `accepted.py` does not have, and with 3 if Consul can no longer be had.
+"""
+
+import argparse
+import random
+import sys
+
+from tests.compat.clients.packages import LEFT_OUT, LeftOutError
+from tests.compat.differential.__main__ import Pair, show_all
+from tests.compat.differential.areas import catalog, kv, query, session
+from tests.compat.differential.programs import Ports, two_consuls, two_coordds
+from tests.compat.differential.side import Answer, Side
+from tests.compat.differential.steps import Step
+
+AREAS = (catalog, kv, query, session)
+PLACES = ("dc2", "dc2", "dc2", "DC2", "dc1", "none", "")
+PASSED_ON = "rpc error making call: "
+QUESTIONS = (
+    Step("GET", "catalog/datacenters"),
+    Step("DNS", "{node}.node.dc2.consul", {}),
+    *(
+        Step("DNS", name, {"type": kind})
+        for name in (
+            "consul.service.dc2.consul",
+            "web.service.dc2.consul",
+            "up.service.dc2.consul",
+            "web.service.none.consul",
+            "n1.node.dc2.consul",
+            "q.query.dc2.consul",
+        )
+        for kind in ("A", "SRV")
+    ),
+)
+
+
+class Joined(Side):
+    """`dc1`, and `dc2` behind it."""
+
+    def __init__(self, name: str, here: Ports, there: Ports) -> None:
+        super().__init__(name, here)
+        self._there = Side(name, there)
+
+    def ask(self, step: Step) -> Answer:
+        """Without the words that Consul puts before an error of another datacenter."""
+        answer = super().ask(step)
+        told = answer.body
+        return answer._replace(body=told.removeprefix(PASSED_ON) if isinstance(told, str) else told)
+
+    def empty(self) -> None:
+        super().empty()
+        self._there.empty()
+
+
+def steps(chance: random.Random, count: int) -> list[Step]:
+    made = chance.choice(AREAS).steps(chance, count)
+    return [_elsewhere(chance, step) if chance.random() < 0.8 else chance.choice(QUESTIONS) for step in made]
+
+
+def _elsewhere(chance: random.Random, step: Step) -> Step:
+    place = chance.choice(PLACES)
+    if isinstance(step.body, dict) and step.path.startswith("catalog/"):
+        return step._replace(body=step.body | {"Datacenter": place})
+    return step._replace(path=f"{step.path}{'&' if '?' in step.path else '?'}dc={place}")
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m tests.compat.differential.datacenters", description=__doc__)
+    parser.add_argument("--seeds", default="1..20")
+    parser.add_argument("--steps", type=int, default=40)
+    parser.add_argument("--port", type=int, default=27520, help="the first of Consul's ports")
+    options = parser.parse_args()
+    first, _, last = options.seeds.partition("..")
+    known: set[str] = set()
+    try:
+        with two_consuls(options.port) as theirs, two_coordds() as ours:
+            pair = Pair(Joined("Consul", *theirs), Joined("coordd", *ours))
+            for seed in range(int(first), int(last or first) + 1):
+                show_all(pair, steps(random.Random(seed), options.steps), known, seed)
+    except LeftOutError as gone:
+        print(gone)
+        return LEFT_OUT
+    print(f"{len(known)} differences")
+    return 1 if known else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

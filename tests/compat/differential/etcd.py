@@ -1,0 +1,318 @@
+"""`python -m tests.compat.differential.etcd [--seeds 1..20] [--steps 60]`: where coordd's etcd API and a real etcd 3.4 differ.
+
+Both get the same random requests for keys of random bytes, over the JSON gateway. Revisions are compared by their order, since ours
+have gaps, and errors by their status. Shows each difference with the fewest requests that lead to it. Ends with 1 if there is one.
+"""
+
+import argparse
+import base64
+import json
+import random
+import subprocess
+import sys
+import tempfile
+import time
+import urllib.error
+import urllib.request
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from typing import Any, NamedTuple
+
+from tests.compat.clients.packages import debian_program
+from tests.compat.clients.plugins.coordctl_dev import Dev
+from tests.compat.clients.suites import suite_environment
+from tests.compat.differential.shorten import shorten
+from tests.support.ports import own_ports
+
+PATIENCE_S = 30
+ALL = b"\0"
+PARTS = [
+    b"\0",
+    b"\1",
+    b"a",
+    b"b",
+    b"/",
+    b"\x7f",
+    b"\x80",
+    b"\xc2",
+    b"\xf4",
+    b"\xf8",
+    b"\xff",
+    *(c.encode() for c in "\x80¿Àé"),
+]
+OWN = ("cluster_id", "member_id", "raft_term")
+REVISIONS = ("create_revision", "mod_revision", "revision")
+
+
+class Ago(NamedTuple):
+    """A revision: so many changes before the newest one."""
+
+    changes: int
+
+
+class Step(NamedTuple):
+    path: str
+    body: dict[str, Any]
+
+
+# --- requests by chance -------------------------------------------------------------------------------------------------
+
+
+def draw_steps(chance: random.Random, count: int) -> list[Step]:
+    keys = [b"".join(chance.choices(PARTS, k=chance.randint(1, 3))) for _ in range(12)]
+    kinds = ("range", "range", "range", "put", "put", "put", "deleterange", "txn", "watch", "compaction")
+    return [_draw(chance, keys, chance.choice(kinds)) for _ in range(count)]
+
+
+def _draw(chance: random.Random, keys: list[bytes], kind: str) -> Step:
+    if kind == "txn":
+        return Step("kv/txn", _txn(chance, keys, 0))
+    if kind == "compaction":
+        return Step("kv/compaction", {"revision": Ago(chance.randint(0, 20))})
+    if kind == "watch":
+        return Step(
+            "watch",
+            {**_keys(chance, keys), "start_revision": Ago(chance.randint(0, 9)), "prev_kv": chance.random() < 0.5},
+        )
+    return Step(f"kv/{kind}", _operation(chance, keys, kind))
+
+
+def _operation(chance: random.Random, keys: list[bytes], kind: str) -> dict[str, Any]:
+    def some(**fields: Any) -> dict[str, Any]:
+        return {name: value for name, value in fields.items() if chance.random() < 0.3}
+
+    if kind == "put":
+        value = {} if chance.random() < 0.1 else {"value": chance.choice([b"", b"1", b"2"])}
+        return {"key": chance.choice(keys), **value, **some(prev_kv=True)} | (
+            {"ignore_value": True} if not value else {}
+        )
+    if kind in ("deleterange", "delete_range"):
+        return _keys(chance, keys) | some(prev_kv=True)
+    return _keys(chance, keys) | some(
+        limit=chance.randint(-1, 5),
+        sort_order=chance.randint(0, 2),
+        sort_target=chance.randint(0, 4),
+        keys_only=chance.random() < 0.3,
+        count_only=chance.random() < 0.3,
+        revision=Ago(chance.randint(-1, 12)),
+        min_mod_revision=Ago(chance.randint(0, 9)),
+        max_mod_revision=Ago(chance.randint(0, 9)),
+        min_create_revision=Ago(chance.randint(0, 9)),
+        max_create_revision=Ago(chance.randint(0, 9)),
+    )
+
+
+def _keys(chance: random.Random, keys: list[bytes]) -> dict[str, Any]:
+    key = chance.choice([ALL, *keys])
+    kept = key.rstrip(b"\xff")
+    prefix_end = kept[:-1] + bytes((kept[-1] + 1,)) if kept else ALL
+    end = chance.choice([b"", b"", ALL, prefix_end, key + b"\0", *chance.sample(keys, 3)])
+    return {"key": key, "range_end": end} if end else {"key": key}
+
+
+def _txn(chance: random.Random, keys: list[bytes], depth: int) -> dict[str, Any]:
+    """Without deletions that etcd does not compare with the keys that are put beside them: those without an end, and inner ones."""
+    found: dict[str, Any] = {"compare": [_comparison(chance, keys) for _ in range(chance.randint(0, 2))]}
+    for branch in ("success", "failure"):
+        kinds = chance.choices(
+            ["range", "put", "delete_range", "txn"], [3, 3, depth < 1, depth < 2], k=chance.randint(0, 3)
+        )
+        parts = [_txn(chance, keys, depth + 1) if kind == "txn" else _operation(chance, keys, kind) for kind in kinds]
+        found[branch] = [
+            {f"request_{kind}": part}
+            for kind, part in zip(kinds, parts, strict=True)
+            if kind != "delete_range" or part.get("range_end") != ALL
+        ]
+    return found
+
+
+def _comparison(chance: random.Random, keys: list[bytes]) -> dict[str, Any]:
+    target, against = chance.choice(
+        [
+            ("VERSION", {"version": chance.randint(0, 2)}),
+            ("CREATE", {"create_revision": chance.choice([0, Ago(chance.randint(0, 9))])}),
+            ("MOD", {"mod_revision": chance.choice([0, Ago(chance.randint(0, 9))])}),
+            ("VALUE", {"value": chance.choice([b"", b"1", b"2"])}),
+            ("LEASE", {"lease": 0}),
+        ]
+    )
+    result = chance.choice(["EQUAL", "GREATER", "LESS", "NOT_EQUAL"])
+    return {"target": target, "result": result, **against, **_keys(chance, keys)}
+
+
+# --- both sides ---------------------------------------------------------------------------------------------------------
+
+
+class Side:
+    def __init__(self, address: str) -> None:
+        self._address = address
+        self._revisions: list[int] = []
+        """Of each change, since it was emptied."""
+        self.error = ""
+        """Text of the last answer, if it was one."""
+        self._compacted = 0
+
+    def empty(self) -> None:
+        """Also of the past: watches may begin at the last change here."""
+        everything = {"key": ALL, "range_end": ALL}
+        self._ask("kv/deleterange", everything)
+        self._ask("kv/put", {"key": b"last"})
+        self._revisions = [int(self._ask("kv/deleterange", everything)[1]["header"]["revision"])]
+
+    def ask(self, step: Step, quiet_s: float = 0.2) -> Any:
+        """`quiet_s`: how long a watch may be silent before its last event is taken for the last one."""
+        if step.path == "watch":
+            return self._watch(step.body, quiet_s)
+        status, answer = self._ask(step.path, step.body)
+        self.error = answer.get("message", "")
+        if status != 200:
+            return status
+        if step.path == "kv/compaction":
+            self._compacted = self._written(step.body["revision"])
+        if (revision := int(answer["header"].get("revision", 0))) > self._revisions[-1]:
+            self._revisions.append(revision)
+        return self._shown(answer)
+
+    def _ask(self, path: str, body: Any) -> tuple[int, Any]:
+        try:
+            with self._open(path, body) as reply:
+                return reply.status, json.load(reply)
+        except urllib.error.HTTPError as error:
+            return error.code, json.load(error)
+
+    def _open(self, path: str, body: Any, timeout: float = PATIENCE_S) -> Any:
+        document = json.dumps(self._written(body)).encode()
+        request = urllib.request.Request(f"http://{self._address}/v3/{path}", document, method="POST")
+        return urllib.request.urlopen(request, timeout=timeout)
+
+    def _watch(self, body: dict[str, Any], quiet_s: float) -> Any:
+        """What is told until nothing comes for so long. Not compared if it begins before the compaction: there etcd leaves out
+        deletions, and ends watches that have missed nothing."""
+        if self._written(body["start_revision"]) <= self._compacted:
+            return None
+        found: list[Any] = []
+        with suppress(TimeoutError), self._open("watch", {"create_request": body}, quiet_s) as reply:
+            for line in reply:
+                told = json.loads(line)["result"]
+                if told.get("canceled"):
+                    return "canceled", "compact_revision" in told
+                found += told.get("events", [])
+        return self._shown(found)
+
+    def _written(self, value: Any) -> Any:
+        if isinstance(value, Ago):
+            last = self._revisions[-1]
+            return (
+                last - value.changes
+                if value.changes < 0
+                else self._revisions[max(0, len(self._revisions) - 1 - value.changes)]
+            )
+        if isinstance(value, dict):
+            return {name: self._written(one) for name, one in value.items()}
+        if isinstance(value, list):
+            return [self._written(one) for one in value]
+        return base64.b64encode(value).decode() if isinstance(value, bytes) else value
+
+    def _shown(self, value: Any, name: str = "") -> Any:
+        if isinstance(value, dict):
+            if name.startswith("response_"):  # etcd tells there how far it was before the first change
+                value = value | {"header": {}}
+            return {
+                each: self._shown(one, each)
+                for each, one in value.items()
+                if each not in ("cluster_id", "member_id", "raft_term")
+            }
+        if isinstance(value, list):
+            return [self._shown(one) for one in value]
+        if name in REVISIONS:
+            return self._revisions.index(int(value)) if int(value) in self._revisions else f"unknown {name}"
+        return base64.b64decode(value) if name in ("key", "value") else value
+
+
+def first_difference(ours: Side, theirs: Side, steps: list[Step]) -> tuple[int, Any, Any] | None:
+    """The step whose answers differ, and these."""
+    ours.empty()
+    theirs.empty()
+    for place, step in enumerate(steps):
+        mine, other = ours.ask(step), theirs.ask(step)
+        if mine != other and step.path == "watch":  # one of them may have been slow
+            mine, other = ours.ask(step, 3), theirs.ask(step, 3)
+        if mine != other:
+            return place, mine, other
+    return None
+
+
+@contextmanager
+def etcd() -> Iterator[str]:
+    """Its address."""
+    program = debian_program("etcd", package="etcd-server")
+    with tempfile.TemporaryDirectory() as folder:
+        client, peer = (f"127.0.0.1:{port}" for port in own_ports(2))
+        urls = {
+            "listen-client": client,
+            "advertise-client": client,
+            "listen-peer": peer,
+            "initial-advertise-peer": peer,
+        }
+        options = [f"--{name}-urls=http://{address}" for name, address in urls.items()]
+        command = [program, f"--data-dir={folder}", f"--initial-cluster=default=http://{peer}", *options]
+        process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+        try:
+            wait_until_healthy(client)
+            yield client
+        finally:
+            process.terminate()
+            process.wait()
+
+
+def wait_until_healthy(address: str) -> None:
+    until = time.monotonic() + PATIENCE_S
+    while True:
+        with suppress(OSError), urllib.request.urlopen(f"http://{address}/health") as reply:
+            if json.load(reply)["health"] == "true":
+                return
+        if time.monotonic() > until:
+            raise RuntimeError(f"{address} has no leader")
+        time.sleep(0.1)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--seeds", default="1..5")
+    parser.add_argument("--steps", type=int, default=60)
+    parser.add_argument("--running", nargs=2, metavar="ADDRESS", help="of coordd and of etcd: both lose all keys")
+    options = parser.parse_args()
+    first, _, last = options.seeds.partition("..")
+    found = 0
+    with ExitStack() as stack:
+        if options.running:
+            addresses = options.running
+        else:
+            (port,) = own_ports(1)
+            stack.enter_context(Dev("--etcd-port", str(port), environment=suite_environment()))
+            wait_until_healthy(f"127.0.0.1:{port}")
+            addresses = [f"127.0.0.1:{port}", stack.enter_context(etcd())]
+        ours, theirs = map(Side, addresses)
+        for seed in range(int(first), int(last or first) + 1):
+            steps = draw_steps(random.Random(seed), options.steps)
+            if (difference := first_difference(ours, theirs, steps)) is None:
+                continue
+            found += 1
+            fewest = shorten(
+                steps[: difference[0] + 1], lambda fewer: first_difference(ours, theirs, fewer) is not None
+            )
+            _, mine, other = first_difference(ours, theirs, fewest) or difference
+            print(
+                f"--- seed {seed}",
+                *fewest,
+                f"coordd: {mine} {ours.error}",
+                f"etcd:   {other} {theirs.error}",
+                sep="\n  ",
+                flush=True,
+            )
+    print(f"{found} seeds differ")
+    return 1 if found else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,208 @@
+"""One of the two: sends requests, and tells what came back in words that fit the other one too."""
+
+import http.client
+import json
+import re
+import uuid
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+from tests.compat.clients.plugins.coordctl_dev import remove_all
+from tests.compat.differential.named import in_any_order, named
+from tests.compat.differential.programs import MANAGEMENT, Ports
+from tests.compat.differential.questions import ask
+from tests.compat.differential.steps import Step
+
+__all__ = ["Answer", "Side"]
+
+_PATIENCE_S = 30
+_ID = re.compile(r"\b[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}\b")
+_TOLD_INDEX = re.compile(r"(?<=modify )index \d+")
+_ALL_RIGHTS = (("X-Consul-Token", MANAGEMENT),)
+_OF_ACL = {
+    "binding-rules": "binding-rule",
+    "auth-methods": "auth-method",
+    "tokens": "token",
+    "roles": "role",
+    "policies": "policy",
+}
+_BUILT_IN = "00000000-0000-0000-0000-"
+"""How the ids of what is always there begin."""
+_OK, _CONFLICT = 200, 409
+_UNLIKE = frozenset(("Hash", "CreateTime", "ContentHash", "ExpirationTime", "SecretID"))
+"""Fields of which only is compared whether they say anything, and whether that is hidden."""
+_HIDDEN = "<hidden>"
+_HEADERS = (
+    "Content-Type",
+    "X-Consul-KnownLeader",
+    "X-Consul-Translate-Addresses",
+    "X-Consul-Reason",
+    "Location",
+    "Allow",
+)
+
+
+class Answer(NamedTuple):
+    status: int
+    headers: dict[str, str]
+    index: str
+    """How X-Consul-Index stands to that of the same request before."""
+    body: Any
+    """JSON, or text."""
+
+
+class Side:
+    """A server with its own agent. `empty` before each run of steps."""
+
+    def __init__(self, name: str, ports: Ports) -> None:
+        self.name = name
+        self._dns_port = ports[1]
+        self._connection = http.client.HTTPConnection("127.0.0.1", ports[0], timeout=_PATIENCE_S)
+        self._kept: dict[str, str] = {}
+        self._given: set[str] = set()
+        """Ids that are the same for both."""
+        self._ids: dict[str, str] = {}
+        self._indexes: dict[str, tuple[int, bytes]] = {}
+        self._index = 0
+        self._own: dict[str, str] = {}
+        config = self._managed("GET", "agent/self")["Config"]
+        self._own = {config["NodeName"]: "<node>", config["NodeID"]: "<node id>"}
+        self._first_index = (
+            max(_indexes_in([self._managed("GET", "catalog/nodes"), self._managed("GET", "health/state/any")])) + 1
+        )
+        """How the server's own node came into the catalog is no matter."""
+        self._with_acl = self._send(Step("GET", "acl/token/self", headers=_ALL_RIGHTS))[0] == _OK
+        if self._with_acl:
+            self._own[self._managed("GET", "acl/token/self")["AccessorID"]] = "<management>"
+
+    def ask(self, step: Step) -> Answer:
+        if step.method == "DNS":
+            told = ask(self._dns_port, self._filled(step.path), step.body, self._filled("{node}"))
+            return Answer(0, {}, "", self._masked(told))
+        self._given.update(_ID.findall(str(step)))
+        status, headers, raw = self._send(step)
+        text = raw.decode(errors="backslashreplace")
+        try:
+            body = json.loads(text)
+        except ValueError:
+            body = text
+        if step.keep and isinstance(body, dict):
+            self._kept[step.keep] = str(body.get("ID") or body.get("AccessorID", ""))
+        self._index = max(_indexes_in(body), default=0) or self._index
+        if step.only_names:
+            shown = in_any_order(self._masked(named(body))) if status in (_OK, _CONFLICT) else ""
+            return Answer(status, {}, "", shown)
+        told = {name: _ID.sub(self._name_of, headers[name]) for name in _HEADERS if name in headers}
+        shown = self._masked(body, step.settles)
+        return Answer(
+            status,
+            told,
+            self._moved(step, headers.get("X-Consul-Index"), raw),
+            in_any_order(shown) if step.unordered else shown,
+        )
+
+    def empty(self) -> None:
+        """Remove what earlier steps have left, and forget what the answers had."""
+        self._kept = {"run": str(uuid.uuid4())}
+        self._ids, self._indexes, self._index = {}, {}, 0
+        remove_all(self._managed, next(iter(self._own)))
+        if self._with_acl:
+            self._empty_acl()
+
+    def _empty_acl(self) -> None:
+        for many, one in _OF_ACL.items():
+            for found in self._managed("GET", f"acl/{many}"):
+                name = found.get("AccessorID") or found.get("ID") or found["Name"]
+                if name not in self._own and not name.startswith(_BUILT_IN):
+                    self._managed("DELETE", f"acl/{one}/{name}")
+        self._managed("PUT", f"acl/token/{_BUILT_IN}000000000002", {"Description": "Anonymous Token"})
+
+    def _managed(self, method: str, path: str, body: Any = None) -> Any:
+        """What the management token is answered; None where that is no JSON."""
+        step = Step(method, path, body, headers=_ALL_RIGHTS)
+        status, _, raw = self._send(step)
+        answer = raw if status else self._send(step)[2]  # the connection may have been idle for too long
+        with suppress(ValueError):
+            return json.loads(answer)
+
+    def _send(self, step: Step) -> tuple[int, http.client.HTTPMessage, bytes]:
+        body = step.body if isinstance(step.body, bytes | None) else json.dumps(self._filled(step.body)).encode()
+        try:
+            self._connection.request(step.method, f"/v1/{self._filled(step.path)}", body, dict(step.headers))
+            reply = self._connection.getresponse()
+            return reply.status, reply.headers, reply.read()
+        except (OSError, http.client.HTTPException) as error:
+            self._connection.close()
+            return 0, http.client.HTTPMessage(), f"no answer: {error!r}".encode()
+
+    def _filled(self, value: Any) -> Any:
+        if value == "{index}":
+            return self._index
+        if isinstance(value, str):
+            for name, kept in self._kept.items():
+                value = value.replace(f"{{{name}}}", kept)
+            return value.replace("{node}", next(iter(self._own), "")).replace("{index}", str(self._index))
+        if isinstance(value, dict):
+            filled = {self._filled(key): self._filled(part) for key, part in value.items()}
+            return filled | {"Rules": json.dumps(filled["Rules"])} if isinstance(filled.get("Rules"), dict) else filled
+        return [self._filled(part) for part in value] if isinstance(value, list) else value
+
+    def _moved(self, step: Step, told: str | None, raw: bytes) -> str:
+        if step.settles:
+            return "not compared"
+        if told is None or not told.isdecimal():
+            return f"{told}"
+        now = int(told)
+        before, answer = self._indexes.get(step.path, (None, b""))
+        self._indexes[step.path] = now, raw
+        if now == 0 or before is None:
+            return "0" if now == 0 else "some"
+        if now == before:
+            return "as before" if raw == answer else "as before, with another answer"
+        return "higher" if now > before else "lower"
+
+    def _masked(self, body: Any, settles: bool = False) -> Any:
+        """Ids by the order in which they came, indexes by their order within the answer. An agent writes in any order."""
+        indexes = sorted(set(_indexes_in(body)) - {0})
+        later = [] if settles else [index for index in indexes if index >= self._first_index]
+        names = dict.fromkeys(indexes, "<index>") | {index: f"<index {at}>" for at, index in enumerate(later)}
+        return self._mask(body, names)
+
+    def _mask(self, value: Any, indexes: dict[int, str], key: str = "") -> Any:
+        if isinstance(value, dict):
+            return {self._mask(name, {}): self._mask(part, indexes, name) for name, part in value.items()}
+        if isinstance(value, list):
+            parts = [self._mask(part, indexes) for part in value]
+            ids = [_id_of(part) for part in parts]
+            by_chance = all(ids) and any(one.startswith("<") for one in ids)
+            if key == "Nodes":  # of a prepared query
+                return sorted(parts, key=str)
+            return sorted(parts, key=_id_of) if by_chance else parts
+        if key in _UNLIKE and value not in ("", _HIDDEN):
+            return f"<{key}>"
+        if isinstance(value, str):
+            told = _TOLD_INDEX.sub("index <index>", value)
+            return _ID.sub(self._name_of, told) if value not in self._own else self._own[value]
+        return indexes.get(value, value) if _is_index(key) and isinstance(value, int) else value
+
+    def _name_of(self, found: re.Match[str]) -> str:
+        if found[0] in self._given or found[0].startswith(_BUILT_IN):
+            return found[0]
+        return self._ids.setdefault(found[0], f"<id {len(self._ids):03}>")
+
+
+def _is_index(name: str) -> bool:
+    return name.endswith("Index") and name != "OpIndex"
+
+
+def _id_of(part: Any) -> str:
+    return str(part.get("AccessorID") or part.get("ID") or "") if isinstance(part, dict) else ""
+
+
+def _indexes_in(value: Any) -> list[int]:
+    if isinstance(value, list):
+        return [index for part in value for index in _indexes_in(part)]
+    if not isinstance(value, dict):
+        return []
+    own = [part for name, part in value.items() if _is_index(name) and isinstance(part, int)]
+    return own + [index for part in value.values() for index in _indexes_in(part)]

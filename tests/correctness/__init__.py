@@ -1,0 +1,1 @@
+"""Correctness of the core: simulation, model checking, mutation testing and scripted scenarios."""

@@ -1,0 +1,43 @@
+"""Check etcd's documented API guarantees on real processes, under faults.
+
+    python -m tests.correctness.etcd_guarantees --target coordd --seconds 30 --seed 1
+
+The source is https://etcd.io/docs/v3.5/learning/api_guarantees/. A run passes if its history has all
+of these properties:
+
+linearizable  Puts, ranges, deletions and transactions take effect one at a time, in the order of
+              their revisions. Each response follows from the state at its revision. A request sees
+              every revision that any client saw before the request began. A write with an unknown
+              outcome takes effect at most once. Serializable ranges may be stale, but show a state
+              that existed.
+monotonic     An endpoint never answers at a revision below one that it returned before the request
+              began, even for a serializable range or after a restart.
+ordered       The revisions of a watch's events never decrease.
+unique        No event appears twice on a watch.
+reliable      A watch gets exactly the changes of its range, without gaps, and finally all of them.
+atomic        The events of one revision arrive in one response, after fragments are joined.
+resumable     A watch begins exactly at its start revision, unless that is compacted. The server
+              cancels a watch for no other reason, and ends a stream only with a retryable code.
+bookmarkable  A progress response with the revision R follows all events up to R, and precedes all
+              later ones.
+
+Revisions may have gaps. Watch responses are interpreted as etcd's Go client does.
+
+No search for a linearization is needed, because revisions give the order. One plain watch of all
+keys records the change log, which the checks do not trust: a model must explain each of its revisions
+by exactly one request, and each acknowledged write must be in it.
+
+A run also fails if it did too little to show anything (`activity.py`). On a slow machine it runs
+longer until it has done enough. The seed fixes each client's choices and the faults, but not the
+timing, so a failed run keeps its history and logs.
+
+Not checked: leases, locks, access control, Raft groups, and network partitions.
+
+history.py   what clients saw, as plain data
+model.py     the sequential specification of the key-value store
+checks.py    one pure function for each guarantee
+activity.py  the minimum that a run must have done
+client.py    gRPC calls that record the history
+workload.py  clients and faults
+targets.py   the processes of coordd and of etcd
+"""

@@ -1,0 +1,139 @@
+"""The clusters under test, as processes on loopback."""
+
+import signal
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+import grpc
+
+from coordd.messages.client import Info, InfoRequest
+from coordd.processes.children import Daemon, clean_environment
+from coordd.testing.programs import LocalAgent, LocalProgram, LocalServer
+from coordd_agent.etcd.connection import wire
+from tests.compat.clients.packages import debian_program
+from tests.e2e.cluster import ask_once
+from tests.support.ports import own_ports
+
+ETCD_RELEASE = "trixie"
+"""The Debian release with etcd 3.5. etcd 3.4.23 answers progress requests ahead of events."""
+_STATUS_TIMEOUT_S = 2.0
+
+
+class Process:
+    """A program that can be killed and started again."""
+
+    def __init__(self, name: str, command: Sequence[object], directory: Path) -> None:
+        self.name = name
+        self._command = [str(word) for word in command]
+        self._directory = directory
+        self._daemon: Daemon | None = None
+
+    def start(self) -> None:
+        log = self._directory / f"{self.name}.log"
+        self._daemon = Daemon.start(self.name, self._command, log, clean_environment(self._directory))
+
+    def kill(self) -> None:
+        if self._daemon is not None:
+            self._daemon.kill()
+            self._daemon = None
+
+    def pause(self) -> None:
+        self._signal(signal.SIGSTOP)
+
+    def resume(self) -> None:
+        self._signal(signal.SIGCONT)
+
+    def check_alive(self) -> None:
+        """Raise ProcessError if the program has exited by itself."""
+        if self._daemon is not None:
+            self._daemon.check_alive()
+
+    def _signal(self, number: int) -> None:
+        assert self._daemon is not None
+        self._daemon.process.send_signal(number)
+
+
+class Target(ABC):
+    servers: list[Process]
+    endpoints: list[Process]
+    """The processes that serve `addresses`."""
+    addresses: list[str]
+    orders_creation_and_progress = True
+    """Whether a watch may be created while a progress request of its stream is unanswered."""
+
+    @property
+    def processes(self) -> list[Process]:
+        return list(dict.fromkeys(self.servers + self.endpoints))
+
+    def leader(self) -> Process | None:
+        return next((server for index, server in enumerate(self.servers) if self._is_leader(index)), None)
+
+    @abstractmethod
+    def _is_leader(self, index: int) -> bool: ...
+
+
+class Coordd(Target):
+    """Three servers and two agents."""
+
+    def __init__(self, directory: Path, programs: Path) -> None:
+        """`programs` is the directory with `coordd` and `coordd-agent`."""
+        self._servers = [LocalServer(directory / f"s{number}", f"s{number}", _two_ports()) for number in range(3)]
+        entries = [server.entry for server in self._servers]
+        for server in self._servers:
+            server.configure("test", {"servers": entries, "bootstrap": server is self._servers[0]})
+        self.addresses = [f"127.0.0.1:{port}" for port in own_ports(2)]
+        agents = [LocalAgent(directory / f"a{number}", f"a{number}", _two_ports()) for number in range(2)]
+        for agent, address in zip(agents, self.addresses, strict=True):
+            agent.configure(self._servers, {"etcd": {"address": address, "progress_s": 1}})
+
+        def process(program: LocalProgram) -> Process:
+            return Process(program.name, [programs / program.command, "--config", program.config], directory)
+
+        self.servers = [process(server) for server in self._servers]
+        self.endpoints = [process(agent) for agent in agents]
+
+    def _is_leader(self, index: int) -> bool:
+        reply = ask_once(self._servers[index], InfoRequest(), "", _STATUS_TIMEOUT_S)
+        return isinstance(reply, Info) and reply.figures["role"] == "leader"
+
+
+class Etcd(Target):
+    """Three members, which are also the endpoints."""
+
+    # etcd queues the two responses separately, so earlier progress may follow the creation.
+    orders_creation_and_progress = False
+
+    def __init__(self, directory: Path, programs: Path | None) -> None:
+        """`programs` is a directory with `etcd`, or None for Debian's. Raises: LeftOutError."""
+        program = programs / "etcd" if programs else debian_program("etcd", ETCD_RELEASE, "etcd-server")
+        self.addresses = [f"127.0.0.1:{port}" for port in own_ports(3)]
+        peers = {f"m{number}": f"http://127.0.0.1:{port}" for number, port in enumerate(own_ports(3))}
+        self.servers = self.endpoints = []
+        for (name, peer), address in zip(peers.items(), self.addresses, strict=True):
+            options = {
+                "name": name,
+                "data-dir": directory / name,
+                "listen-client-urls": f"http://{address}",
+                "advertise-client-urls": f"http://{address}",
+                "listen-peer-urls": peer,
+                "initial-advertise-peer-urls": peer,
+                "initial-cluster": ",".join(f"{member}={url}" for member, url in peers.items()),
+                "experimental-watch-progress-notify-interval": "1s",
+            }
+            command = [program, *(f"--{option}={value}" for option, value in options.items())]
+            self.servers.append(Process(name, command, directory))
+
+    def _is_leader(self, index: int) -> bool:
+        options = [("grpc.enable_http_proxy", 0)]
+        with suppress(grpc.RpcError), grpc.insecure_channel(self.addresses[index], options) as channel:
+            reply = channel.unary_unary("/etcdserverpb.Maintenance/Status")(b"", timeout=_STATUS_TIMEOUT_S)
+            status = wire.StatusResponse.FromString(reply)
+            return bool(status.leader == status.header.member_id)
+        return False
+
+
+def _two_ports() -> tuple[int, int]:
+    first, second = own_ports(2)
+    return first, second

@@ -1,0 +1,1 @@
+"""Exhaustive searches of all orders of events in small models."""

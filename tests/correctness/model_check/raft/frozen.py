@@ -1,0 +1,252 @@
+"""Servers as bytes, so that a search recognizes a server that it has seen before.
+
+Servers with equal bytes behave alike from then on. So everything that makes no difference is left
+out or made equal:
+
+- Times are counted from now. A time that comes too late for the search becomes "never", and of a
+  time in the past only the limits count that it has passed. A leader that heard a follower 0.1 s ago
+  treats it like one that it heard just now, if the search ends before the election timeout.
+- Numbers that are only compared begin anew, and sets have one order.
+- What serves an event that the scope does not have is left out. Without an added server, nobody asks
+  how quickly a follower has caught up.
+"""
+
+import copyreg
+import io
+import math
+import pickle
+from collections import deque
+from collections.abc import Mapping
+from typing import TypeVar
+
+import msgspec
+
+from coordd.messages.entry import decode_configuration, encode_configuration
+from coordd.raft.core import Raft
+from coordd.raft.flow_control import Window
+from coordd.raft.freshness import Freshness
+from coordd.raft.log import RaftLog
+from coordd.raft.output import Output
+from coordd.raft.quorum import voter_sets_of
+from coordd.raft.replica import Replica
+from coordd.raft.settings import RaftSettings
+from coordd.raft.timing import Timing
+from coordd.types import Configuration, HardState, Index, LogSlice, LogWrite, Term
+from tests.unit.raft.server import Server, runs_of
+
+__all__ = ["NOW", "freeze", "numbers_sessions", "renamed", "thaw"]
+
+NOW = 1000.0
+"""The time in every state. Instead of the clock, the times that a server remembers move."""
+LONG = 100.0
+"""More seconds than any limit of the core."""
+JUST = 1e-5
+"""A limit that is reached counts as passed."""
+DUE = (
+    "leader_probe_due",
+    "election_due",
+    "ignore_votes_until",
+    "heartbeat_due",
+    "housekeeping_due",
+    "commit_notice_due",
+    "handover_after",
+    "lease_until",
+    "deadline",
+)
+"""Fields with a time of which only matters whether it has come."""
+MEASURES = {"settings", "rng", "out", "timing", "freshness"}
+"""Fields on which no safety rests. They are new in every step."""
+
+
+def freeze(server: Server, elapsed: float | None, left: float, kinds: Mapping[str, int]) -> bytes:
+    """Return the server as bytes after `elapsed` seconds, or after a long time.
+
+    `left` says how many seconds may pass until the search ends, and `kinds` which events it has. The
+    server can't be used afterwards.
+    """
+    _age(server.replica, LONG if elapsed is None else elapsed, left)
+    _renumber(server)
+    _leave_out(server, kinds)
+    replica = {name: value for name, value in vars(server.replica).items() if name not in MEASURES}
+    pickler = _Pickler(buffer := io.BytesIO(), 5)
+    pickler.fast = True  # else the bytes would tell which parts are the same object
+    pickler.dump(({**vars(server), "raft": None}, replica))
+    return buffer.getvalue()
+
+
+def thaw(frozen: bytes, core: Raft, names: Mapping[str, str] | None = None) -> Server:
+    """Return the server of these bytes, with other names if some are given. It takes `core` over,
+    whatever that was before."""
+    own, replica = pickle.loads(frozen)
+    if names:
+        own, replica = renamed((own, replica), names)
+    server = Server.__new__(Server)
+    vars(server).update(own, raft=core)
+    settings = core.replica.settings
+    timing = Timing(settings.election_timeout, settings.max_election_timeout, settings.heartbeat_interval)
+    vars(core.replica).update(replica, out=Output(), timing=timing, freshness=Freshness())
+    if names and core.replica.configuration:
+        core.replica.voter_sets = voter_sets_of(core.replica.configuration)  # sorted by name
+    return server
+
+
+# --- times ------------------------------------------------------------------------------------------------------------
+
+
+def _age(r: Replica, seconds: float, left: float) -> None:
+    """Move all times into the past. What is due stays due."""
+    limits = _limits(r.settings)
+
+    def since(at: float, name: str) -> float:
+        age = NOW - at + seconds
+        passed = 0.0
+        for limit in limits[name]:
+            if age >= limit - JUST:
+                passed = limit + JUST
+            elif age + left >= limit - JUST:
+                return round(NOW - age, 6)  # it will be passed during the search
+        return NOW - passed
+
+    leading = r.leading
+    for thing in [r, leading, leading.transfer, *leading.peers.values()] if leading else [r]:
+        for name in DUE:
+            if (at := getattr(thing, name, None)) is not None and at != math.inf:
+                setattr(thing, name, min(max(NOW, round(at - seconds, 6)), NOW + left + 0.01))
+        for name in limits:
+            if (at := getattr(thing, name, None)) is not None and name != "round_sent":
+                setattr(thing, name, since(at, name))
+    r.forwarded = {number: (read, since(at, "contact")) for number, (read, at) in r.forwarded.items()}
+    if leading:
+        leading.round_sent = {number: since(at, "round_sent") for number, at in leading.round_sent.items()}
+        leading.peers = dict(sorted(leading.peers.items()))
+
+
+def _limits(settings: RaftSettings) -> dict[str, tuple[float, ...]]:
+    """Return the ages at which the core changes its mind, rising, for each time in the past."""
+    timeout, promise = settings.election_timeout, settings.promise
+    return {
+        "leader_contact": (promise, timeout),
+        "contact": (timeout,),
+        "catch_up_since": (timeout,),
+        "departing_since": (settings.departing_timeout,),
+        "preferred_since": (settings.priority_hold,),
+        "round_sent": (settings.lease_duration * promise / timeout,),
+    }
+
+
+# --- numbers, and what makes no difference ----------------------------------------------------------------------------
+
+
+def _renumber(server: Server) -> None:
+    r, done, finished = server.replica, server.replica.persisted, server.finished
+    r.votes = dict(sorted(r.votes.items()))
+    r.sequence, r.persisted = r.sequence - done, 0
+    r.log.in_flight = deque((number - done, last) for number, last in r.log.in_flight)
+    server.jobs = deque(
+        msgspec.structs.replace(job, sequence=job.sequence - done) if isinstance(job, LogWrite) else job
+        for job in server.jobs
+    )
+    held = {
+        msgspec.msgpack.encode(m): (at - finished, term, m) for at, term, m in reversed(server.held) if m.term >= r.term
+    }
+    server.held = deque(held[key] for key in sorted(held, key=lambda key: (held[key][0], key)))
+    server.handed, server.finished = server.handed - finished, 0
+
+
+def _leave_out(server: Server, kinds: Mapping[str, int]) -> None:
+    r, leading = server.replica, server.replica.leading
+    server.deadline, server.facts, server.reads = 0, [], {}
+    r.campaign_began = NOW
+    # A server without a state counts the timers that ring in vain. Any number may have rung before.
+    r.timeouts_without_leader = 7 if r.stateless else 0
+    if r.leader_contact < NOW - r.settings.election_timeout and not r.leader_gone:
+        r.last_leader = r.leader  # the promise to it has ended
+    if "leader_gone" not in kinds:
+        r.leader_probe_due = NOW
+    if not numbers_sessions(kinds):
+        r.sessions = 0
+    if kinds.get("read", 0) < 2 and not r.forwarded:
+        r.forwarded_number = 0
+    if not {"restart", "forget"} & kinds.keys():  # only a restart reads the commit index from the disk
+        r.saved = _without_commit(r.saved)
+        server.disk.hard_state = _without_commit(server.disk.hard_state)
+        server.jobs = deque(
+            msgspec.structs.replace(job, hard_state=_without_commit(job.hard_state))
+            if isinstance(job, LogWrite)
+            else job
+            for job in server.jobs
+        )
+    if "forget" not in kinds:
+        r.absent = ()
+    if leading is None:
+        return
+    leading.confirmed_at = r.election_due = NOW  # who stops leading draws a new timer
+    for progress in leading.peers.values():
+        if not numbers_sessions(kinds):
+            progress.session = 1
+        if "forget" not in kinds:
+            progress.end, progress.before = (0, 0), None
+        if "add" not in kinds:  # a standby may always take over
+            progress.catch_up_target, progress.catch_up_since, progress.caught_up = 0, NOW, True
+
+
+def numbers_sessions(kinds: Mapping[str, int]) -> bool:
+    """Return whether a leader may have two sessions with a follower in one term, or a follower may answer
+    in a later one. Otherwise the term tells which session an answer is for."""
+    return not {"add", "compact", "remove", "replace"}.isdisjoint(kinds)
+
+
+def _without_commit(state: HardState) -> HardState:
+    return msgspec.structs.replace(state, commit=0)
+
+
+# --- bytes ------------------------------------------------------------------------------------------------------------
+
+
+def _log(tail: LogSlice, base: tuple[Index, Term], positions: dict[str, object]) -> RaftLog:
+    log = RaftLog(tail, base[1], *base)
+    vars(log).update(positions)
+    return log
+
+
+def _reduce_log(log: RaftLog) -> tuple[object, ...]:
+    indexes = range(log.first, log.last + 1)
+    tail = LogSlice(
+        log.first, [log.entry(at) for at in indexes], runs_of(log.first, [log.term(at) or 0 for at in indexes])
+    )
+    positions = {name: getattr(log, name) for name in ("commit", "applied", "durable", "unsaved", "in_flight")}
+    return _log, (tail, (log.base_index, log.base_term), positions)
+
+
+T = TypeVar("T")
+
+
+def renamed(thing: T, names: Mapping[str, str]) -> T:
+    """Return a copy in which servers have other names. Configurations stay, so the servers must be equal
+    members."""
+    pickler = _Renamer(buffer := io.BytesIO(), 5)
+    pickler.fast, pickler.names = True, names
+    pickler.dump(thing)
+    buffer.seek(0)
+    copy: T = _Loader(buffer).load()
+    return copy
+
+
+class _Pickler(pickle.Pickler):
+    dispatch_table = copyreg.dispatch_table | {
+        Configuration: lambda known: (decode_configuration, (encode_configuration(known),)),
+        RaftLog: _reduce_log,
+        Window: lambda _: (Window, (64, 64, 1 << 24, 1 << 20)),  # always open
+    }
+
+
+class _Renamer(_Pickler):
+    names: Mapping[str, str]
+
+    def persistent_id(self, thing: object) -> str | None:
+        return self.names.get(thing) if type(thing) is str else None
+
+
+class _Loader(pickle.Unpickler):
+    def persistent_load(self, name: str) -> str:
+        return name

@@ -1,0 +1,39 @@
+"""The planted bugs fit the product, and each is known to be caught; `python -m tests.correctness.sim.planted --check` shows it again."""
+
+import pytest
+
+from tests.correctness.sim.bugs import BUGS
+from tests.correctness.sim.mutation import planted
+from tests.correctness.sim.planted import LIMIT, hunt, recorded
+
+
+def test_there_are_enough_in_all_rooms() -> None:
+    below = [name for name, bug in BUGS.items() if any(edit.where.startswith("coordd.storage") for edit in bug.edits)]
+    served = [name for name, bug in BUGS.items() if any(edit.where.startswith("coordd.server") for edit in bug.edits)]
+    assert len(BUGS) >= 30
+    assert len(below) >= 6
+    assert served
+
+
+@pytest.mark.parametrize("name", BUGS)
+def test_a_bug_fits_and_is_known_to_be_caught(name: str) -> None:
+    with planted(*BUGS[name].edits):
+        pass
+    catch = recorded()[name]
+    assert catch.seconds < LIMIT
+    assert catch.by.startswith("seed ")
+
+
+def test_nothing_is_recorded_of_bugs_that_are_no_more() -> None:
+    assert set(recorded()) <= set(BUGS)
+
+
+def test_a_bug_that_does_nothing_survives() -> None:
+    """Else the hunt would catch anything."""
+    name = "vote not stored"
+    edit = BUGS[name].edits[0]
+    BUGS["harmless"] = type(BUGS[name])("1", (edit._replace(new=edit.old),))
+    try:
+        assert hunt("harmless", range(1, 3)) is None
+    finally:
+        del BUGS["harmless"]

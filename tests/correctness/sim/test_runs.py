@@ -1,0 +1,82 @@
+"""Short runs of the whole simulator: nothing breaks, one seed is one run, and the counts are real."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.correctness.sim.run import replay_line, run
+from tests.correctness.sim.summary import Summary
+from tests.correctness.sim.virtual.environment import Options
+
+ROOT = Path(__file__).parents[3]
+
+pytestmark = pytest.mark.timeout(900)  # they calculate all the time, beside others that do
+
+
+def test_a_handful_of_seeds_keeps_every_invariant() -> None:
+    total = Summary()
+    for seed in range(1, 4):
+        outcome = run(Options(seed, seconds=10))
+        assert not outcome.failure, f"{outcome.failure}\n{outcome.report}\n{replay_line(outcome.options)}"
+        total.add(outcome.summary)
+    assert total.counts["operations"] > 10 * total.simulated, total.table()  # shorter runs do less than the floors ask
+
+
+@pytest.mark.parametrize("servers", [1, 2, 3])
+def test_small_clusters_work_too(servers: int) -> None:
+    outcome = run(Options(5, seconds=6, servers=servers))
+    assert not outcome.failure, f"{outcome.failure}\n{outcome.report}\n{replay_line(outcome.options)}"
+
+
+@pytest.mark.parametrize("servers", [2, 3, 5])
+def test_rule_77_servers_found_their_cluster_under_faults(servers: int) -> None:
+    for seed in range(1, 5):
+        outcome = run(Options(seed, seconds=5, servers=servers, founding=True))
+        assert not outcome.failure, f"{outcome.failure}\n{outcome.report}\n{replay_line(outcome.options)}"
+
+
+def test_rule_75_servers_with_emptied_disks_are_taken_in_and_nothing_is_lost() -> None:
+    replaced = 0
+    for seed in range(4, 7):
+        outcome = run(Options(seed, seconds=15, admit=True))
+        assert not outcome.failure, f"{outcome.failure}\n{outcome.report}\n{replay_line(outcome.options)}"
+        replaced += outcome.summary.counts["disks replaced"]
+    assert replaced
+
+
+def test_a_paranoid_run_agrees() -> None:
+    fast = run(Options(8, seconds=5))
+    paranoid = run(Options(8, seconds=5, paranoid=True))
+    assert (fast.failure, paranoid.failure) == ("", "")
+    assert fast.summary.counts == paranoid.summary.counts
+
+
+def test_one_seed_is_one_run_in_every_process(tmp_path: Path) -> None:
+    traces = []
+    for hash_seed in ("1", "2"):
+        trace = tmp_path / hash_seed
+        subprocess.run(
+            [
+                sys.executable,
+                "-m",
+                "tests.correctness.sim",
+                "--seeds",
+                "8",
+                "--seconds",
+                "5",
+                "--no-floors",
+                "--trace",
+                str(trace),
+            ],
+            cwd=ROOT,
+            env={**os.environ, "PYTHONHASHSEED": hash_seed},
+            check=True,
+            capture_output=True,
+            timeout=600,
+        )
+        traces.append(trace.read_bytes())
+    assert len(traces[0]) > 100_000
+    assert traces[0] == traces[1]

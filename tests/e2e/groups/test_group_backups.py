@@ -1,0 +1,138 @@
+"""One backup has the keys of all groups, and brings each back to where it lives then."""
+
+import json
+import subprocess
+import sys
+from datetime import UTC, datetime
+from pathlib import Path
+
+from tests.e2e.agents import coordctl
+from tests.e2e.cluster import wait_for
+from tests.e2e.groups.cluster import GroupCluster
+
+COORDCTL_WITHOUT_GROUPS = """
+from unittest import mock
+from coordd.errors import NoLeaderError
+from coordd_cli.main import main
+
+with mock.patch("coordd_cli.backups.groups._save_group", side_effect=NoLeaderError("no leader")):
+    main()
+"""
+"""Fails at once where the real command waits a minute for a group that has no quorum."""
+
+
+def test_one_file_has_all_keys_and_each_comes_back_to_its_place(tmp_path: Path) -> None:
+    all_keys, before, of_group = (str(tmp_path / f"{name}.snap") for name in ("all", "before", "group"))
+
+    def run(cluster: GroupCluster, *arguments: str, status: int = 0) -> str:
+        done = coordctl(cluster, *arguments)
+        assert done.returncode == status, done.stderr
+        return done.stdout + done.stderr
+
+    def keys(cluster: GroupCluster) -> dict[str, str]:
+        return {one["key"]: one["value"] for one in json.loads(run(cluster, "kv", "list", "-o", "json"))}
+
+    def change(cluster: GroupCluster) -> None:
+        for key in keys(cluster):
+            run(cluster, "kv", "delete", key)
+        run(cluster, "kv", "put", "metrics/new", "1")
+
+    expected = {"app/a": "1", "metrics/a": "1"}
+    with GroupCluster(tmp_path / "one", 1) as cluster:
+        cluster.bootstrap()
+        for key in expected:
+            run(cluster, "kv", "put", key, "1")
+        run(cluster, "operator", "history", "on", "--keep", "3600")
+        run(cluster, "backup", "save", before)
+        run(cluster, "group", "add", "metrics", "--prefix", "metrics/")
+        run(cluster, "backup", "save", all_keys)
+        assert run(cluster, "backup", "show", all_keys, "metrics/a") == "1"
+        assert "metrics (1 keys)" in run(cluster, "backup", "check", all_keys)
+        for file in (before, all_keys):
+            change(cluster)
+            run(cluster, "backup", "restore", file)
+            assert keys(cluster) == expected
+        change(cluster)
+        run(cluster, "backup", "restore", all_keys, "--prefix", "metrics/")
+        assert keys(cluster) == {"metrics/a": "1", "metrics/new": "1"}
+
+        (group,) = json.loads(run(cluster, "group", "list", "-o", "json"))
+        run(cluster, "backup", "save", of_group, "--server", group["addresses"][0])
+        run(cluster, "kv", "put", "app/a", "2")
+        assert "only the keys of the group metrics" in run(cluster, "backup", "restore", of_group, status=1)
+        assert keys(cluster)["app/a"] == "2"
+    with GroupCluster(tmp_path / "two", 1) as cluster:
+        cluster.bootstrap()
+        assert "only the keys of the group metrics" in run(cluster, "backup", "restore", of_group, status=1)
+        run(cluster, "backup", "restore", all_keys)
+        assert keys(cluster) == expected
+        happened = [one["index"] for one in json.loads(run(cluster, "timeline", "-o", "json"))]
+        assert happened[-1] == 0  # what the first cluster has seen
+        assert json.loads(run(cluster, "operator", "history", "-o", "json"))["keep_ms"] == 3_600_000
+
+
+def test_the_log_of_a_group_is_kept_too(tmp_path: Path) -> None:
+    folder = tmp_path / "backups"
+    folder.mkdir()
+    with GroupCluster(tmp_path, 1) as cluster:
+        cluster.bootstrap()
+
+        def run(*arguments: str) -> str:
+            done = coordctl(cluster, *arguments)
+            assert done.returncode == 0, done.stderr
+            return done.stdout
+
+        command = [sys.executable, "-m", "coordd_cli.main", "backup", "follow", str(folder)]
+        with subprocess.Popen(command, env=cluster.environment) as follower:
+            run("group", "add", "metrics", "--prefix", "metrics/")
+            wait_for(lambda: list(folder.glob("*@metrics.log")), "a log of the group")
+            run("kv", "put", "metrics/a", "1")
+            between = datetime.now(UTC).isoformat()
+            run("kv", "put", "metrics/a", "2")
+            run("kv", "put", "app/a", "1")  # tells that the log of the first cluster has reached the moment
+            at = ("backup", "restore", str(folder), "--at", between)
+            wait_for(lambda: coordctl(cluster, *at, "--prefix", "metrics/", "--dry-run").returncode == 0, "the log")
+            run(*at)
+            assert run("kv", "get", "metrics/a") == "1"
+            run("backup", "save", "--keep", "1", str(folder))
+            wait_for(lambda: len(list(folder.glob("*@metrics.log"))) == 1, "a log beside the new backup")
+            follower.terminate()
+
+
+def test_failed_save_keeps_the_last_complete_backup(tmp_path: Path) -> None:
+    nightly, partial, directory = tmp_path / "nightly.snap", tmp_path / "nightly.snap.partial", tmp_path / "backups"
+    directory.mkdir()
+    with GroupCluster(tmp_path, 1) as cluster:
+        cluster.bootstrap()
+
+        def run(*arguments: str | Path, status: int = 0) -> str:
+            done = coordctl(cluster, *map(str, arguments))
+            assert done.returncode == status, done.stderr
+            return done.stdout + done.stderr
+
+        def save_without_the_group(*arguments: str | Path) -> None:
+            command = [sys.executable, "-c", COORDCTL_WITHOUT_GROUPS, "backup", "save", *arguments]
+            done = subprocess.run(command, env=cluster.environment, capture_output=True, text=True, timeout=120)
+            assert (done.returncode, "(g: " in done.stderr) == (1, True), done.stderr
+
+        for key in ("app/a", "m/a"):
+            run("kv", "put", key, "1")
+        run("group", "add", "g", "--prefix", "m/")
+        run("backup", "save", nightly)
+        run("backup", "save", "--keep", "1", directory)
+        complete, (kept,) = nightly.read_bytes(), directory.iterdir()
+
+        save_without_the_group(nightly)
+        for _ in range(2):
+            save_without_the_group("--keep", "1", directory)
+        assert nightly.read_bytes() == complete
+        assert sorted(file.suffix for file in directory.iterdir()) == [".partial", ".snap"]
+        assert kept.exists()
+        assert "lacks the keys of group g" in run("backup", "check", partial, status=1)
+        assert "lacks the keys of group g" in run("backup", "show", partial, "m/a", status=1)
+        assert run("backup", "show", partial, "app/a") == "1"
+        assert "lacks the keys of group g" in run("backup", "restore", partial, "--prefix", "")
+        assert "lacks the keys of group g" in run("backup", "restore", partial)
+        assert run("kv", "get", "m/a").strip() == "1"
+        run("backup", "save", "--keep", "1", directory)
+        assert [file.suffix for file in directory.iterdir()] == [".snap"]

@@ -1,0 +1,124 @@
+"""Following the changes of keys, with real servers: each once and in order, whoever leads. COORDD_CHANGES=3000 follows so many."""
+
+import asyncio
+import itertools
+import os
+from collections.abc import Callable, Iterator
+from threading import Thread
+
+import pytest
+
+from coordd.client import AsyncClient, Changes, Client
+from coordd.errors import CompactedError, FutureError, HistoryOffError, OutcomeUnknownError
+from coordd.messages.command import KvDelete, KvPut, Step
+from coordd.messages.keyspace import SetHistory
+from coordd.messages.query import KvList
+from coordd.testing.cluster import Cluster
+from tests.e2e.agents import AgentProcess
+from tests.e2e.cluster import PATIENCE
+
+CHANGES = int(os.environ.get("COORDD_CHANGES", "120"))
+LAST = "app/last"
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Cluster]:
+    with Cluster(3) as cluster:
+        with cluster.client(timeout=PATIENCE) as client:
+            client.write(SetHistory())
+        yield cluster
+
+
+def follow(connect: Callable[[], Client], since: int, seen: list[Changes]) -> None:
+    """Begins anew after every few changes, as a program does that is restarted."""
+    while True:
+        with connect() as client:
+            for number, one in enumerate(client.changes("app/", since=since), 1):
+                seen.append(one)
+                since = one.index
+                if one.events[-1].pair.key == LAST:
+                    return
+                if number == 20:
+                    break
+
+
+def write(client: Client, key: str, value: bytes) -> None:
+    """Once."""
+    try:
+        client.kv_put(key, value)
+    except OutcomeUnknownError:
+        found = client.kv_get(key)
+        if found is None or found.value != value:
+            client.kv_put(key, value)
+
+
+@pytest.mark.timeout(300 + CHANGES)
+def test_every_change_is_told_once_and_in_order_whoever_is_hurt(cluster: Cluster) -> None:
+    """Leaders are killed, cut off and stopped, and the agent through which one program follows is killed."""
+    agent = AgentProcess(cluster, "a")
+    agent.start()
+    ways = [
+        lambda: cluster.client(timeout=PATIENCE),
+        lambda: Client(agent=f"ipc://{agent.folder / 'agent.sock'}", timeout=PATIENCE),
+    ]
+    stories: list[list[Changes]] = [[] for _ in ways]
+    hurts = itertools.cycle(["kill", "cut", "pause"])
+    with cluster.client(timeout=PATIENCE) as client:
+        since = client.kv_put("app/first", b"").index
+        followers = [Thread(target=follow, args=(way, since, seen)) for way, seen in zip(ways, stories, strict=True)]
+        for follower in followers:
+            follower.start()
+        for number in range(CHANGES):
+            if number % 40 == 10:
+                getattr(cluster.leader(), next(hurts))()
+            if number % 40 == 30:
+                cluster.heal()
+                agent.kill()
+                agent.start()
+            write(client, f"app/{number % 7}", b"%d" % number)
+            write(client, "other", b"%d" % number)
+        client.transact((Step(change=KvDelete("app/first")), Step(change=KvPut(LAST, b""))))
+        for follower in followers:
+            follower.join(2 * PATIENCE)
+            assert not follower.is_alive()
+    agent.kill()
+    for seen in stories:
+        *changes, last = seen
+        assert [one.events[0].pair.value for one in changes] == [b"%d" % number for number in range(CHANGES)]
+        assert [(event.pair.key, event.deleted) for event in last.events] == [("app/first", True), (LAST, False)]
+        assert [one.index for one in seen] == sorted({one.index for one in seen})
+
+
+def test_a_program_reads_and_then_follows(cluster: Cluster) -> None:
+    """The index of a read is where to go on, in asyncio too."""
+
+    async def run() -> None:
+        async with AsyncClient(cluster.addresses, timeout=PATIENCE) as client:
+            await client.kv_put("quiet/a", b"1")
+            found = await client.read(KvList("quiet/"))
+            await client.kv_put("loud", b"1")
+            changes = client.changes("quiet/", since=found.index, previous=True)
+            following = asyncio.ensure_future(anext(aiter(changes)))
+            await client.kv_put("quiet/a", b"2")
+            (event,) = (await following).events
+            assert event.previous is not None
+            assert (event.previous.value, event.pair.value) == (b"1", b"2")
+
+    asyncio.run(run())
+
+
+def test_the_end_of_the_history_says_from_where_to_begin(cluster: Cluster) -> None:
+    with cluster.client(timeout=PATIENCE) as client:
+        client.kv_put("old", b"1")
+        client.write(SetHistory(enabled=False))
+        with pytest.raises(HistoryOffError, match="coordctl operator history on"):
+            next(client.changes())
+        missed = client.kv_put("old", b"2").index
+        begin = client.write(SetHistory()).index
+        with pytest.raises(CompactedError, match=f"from revision {begin + 1} on") as raised:
+            next(client.changes(since=missed - 1))
+        client.kv_put("old", b"3")
+        index = int(raised.value.hint) - 1
+        assert next(client.changes(since=index)).events[0].pair.value == b"3"
+        with pytest.raises(FutureError, match="was it founded anew"):
+            next(client.changes(since=1 << 40))

@@ -1,0 +1,315 @@
+"""etcd's API of a real agent: the same keys for all, and watches that miss nothing whatever ends."""
+
+import itertools
+import json
+import os
+import ssl
+import threading
+import urllib.error
+import urllib.request
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import grpc
+import pytest
+from msgspec import Raw
+
+from coordd.messages.acl import AclConfigure, AclSetPolicy, AclSetToken, Grants
+from coordd.messages.client import Write, Written
+from coordd.messages.command import KvPut, encode
+from coordd.messages.query import ListPolicies, ListTokens, ResolveToken
+from coordd.testing import Cluster
+from coordd_agent.etcd.connection import wire
+from tests.e2e.agents import AgentProcess, coordctl
+from tests.e2e.cluster import PATIENCE, ServerCluster, Straight, wait_for
+from tests.support.ports import own_ports
+
+CHANGES = int(os.environ.get("COORDD_CHANGES", "120"))
+
+
+class Api:
+    """An agent with etcd's API, and a client of each kind."""
+
+    def __init__(self, cluster: ServerCluster | Cluster, name: str = "a", more: str = "") -> None:
+        """`more`: lines for the end of its settings, which begin in the table of this API."""
+        self.agent = AgentProcess(cluster, name)
+        (port,) = own_ports(1)
+        self.address = f"127.0.0.1:{port}"
+        config = self.agent.folder / "agent.toml"
+        config.write_text(f'{config.read_text()}[etcd]\naddress = "{self.address}"\n{more}')
+        self.agent.start()
+        self.channel = grpc.insecure_channel(self.address)
+
+    def method(self, name: str, response: str, *, stream: bool = False) -> Callable[..., Any]:
+        make = self.channel.stream_stream if stream else self.channel.unary_unary
+        return make(  # type: ignore[no-any-return]
+            f"/etcdserverpb.{name}",
+            request_serializer=lambda message: message.SerializeToString(),
+            response_deserializer=wire.message_class(response).FromString,
+        )
+
+    def put(self, key: str, value: str, **more: Any) -> Any:
+        request = wire.PutRequest(key=key.encode(), value=value.encode(), **more)
+        return self.method("KV/Put", "PutResponse")(request, timeout=PATIENCE)
+
+    def watch(self, key: str, start: int = 0) -> Iterator[Any]:
+        """Each event of all keys that begin so."""
+        end = key[:-1] + chr(ord(key[-1]) + 1)
+        wanted = wire.WatchCreateRequest(key=key.encode(), range_end=end.encode(), start_revision=start)
+        open_end = threading.Event()
+
+        def requests() -> Iterator[Any]:
+            yield wire.WatchRequest(create_request=wanted)
+            open_end.wait(10 * PATIENCE)
+
+        try:
+            for response in self.method("Watch/Watch", "WatchResponse", stream=True)(
+                requests(), timeout=10 * PATIENCE, wait_for_ready=True
+            ):
+                assert not response.canceled, response
+                yield from response.events
+        finally:
+            open_end.set()
+
+    def ask(self, path: str, document: Any, token: str = "") -> Any:
+        """The JSON gateway. Raises: HTTPError."""
+        headers = {"Authorization": token} if token else {}
+        url = f"http://{self.address}/v3/{path}"
+        request = urllib.request.Request(url, json.dumps(document).encode(), headers, method="POST")
+        with urllib.request.urlopen(request, timeout=4 * PATIENCE) as reply:  # a lock may be waited for
+            return json.load(reply)
+
+
+@pytest.fixture
+def api(cluster: ServerCluster) -> Iterator[Api]:
+    found = Api(cluster)
+    wait_for(lambda: _works(found), "the history of keys")
+    yield found
+    found.channel.close()
+    found.agent.kill()
+
+
+def _works(api: Api) -> bool:
+    try:
+        api.ask("kv/range", {"key": "YQ=="})
+    except urllib.error.HTTPError as error:
+        error.close()
+        return False
+    except OSError:  # no answer in time
+        return False
+    return True
+
+
+@pytest.mark.promised
+def test_all_ways_in_lead_to_the_same_keys(cluster: ServerCluster, api: Api) -> None:
+    api.put("app/limit", "10")
+    assert coordctl(cluster, "kv", "get", "app/limit").stdout.strip() == "10"
+    with urllib.request.urlopen(f"{api.agent.http}/v1/kv/app/limit?raw", timeout=PATIENCE) as reply:
+        assert reply.read() == b"10"
+    with cluster.client() as client:
+        client.kv_put("app/limit", b"11")
+        found = api.method("KV/Range", "RangeResponse")(wire.RangeRequest(key=b"app/limit"), timeout=PATIENCE)
+        pair = client.kv_get("app/limit")
+    assert pair is not None
+    assert (found.kvs[0].value, found.kvs[0].mod_revision, found.kvs[0].version) == (b"11", pair.modify_index, 2)
+
+
+def test_a_lease_is_a_session_and_takes_its_keys_along(cluster: ServerCluster, api: Api) -> None:
+    lease = api.ask("lease/grant", {"TTL": 600})["ID"]
+    api.put("live/a", "1", lease=int(lease))
+    with urllib.request.urlopen(f"{api.agent.http}/v1/session/list", timeout=PATIENCE) as reply:
+        (session,) = json.load(reply)
+    assert session["ID"].endswith(f"{int(lease):016x}"[-12:])
+    with pytest.raises(urllib.error.HTTPError):
+        api.ask("lease/revoke", {"ID": 0})
+    api.ask("lease/revoke", {"ID": lease})
+    assert coordctl(cluster, "kv", "get", "live/a").returncode == 3
+
+
+@pytest.mark.timeout(300 + CHANGES)
+def test_a_watch_tells_every_change_once_whoever_is_hurt() -> None:
+    """The leader is killed, and cut off from everybody; the agent is cut off from the leader, and killed. Only then the client
+    begins anew, behind what it has seen."""
+    seen, breaks = list[tuple[int, str]](), set[int]()
+    hurts = itertools.cycle(["kill", "cut", "cut from agents"])
+    with Cluster(3) as cluster, cluster.client(timeout=60) as client:
+        api = Api(cluster)
+        wait_for(lambda: _works(api), "the history of keys")
+        start = client.kv_put("w/begin", b"").index + 1
+        follower = threading.Thread(target=_follow, args=(api, start, seen, breaks), daemon=True)
+        follower.start()
+        for number in range(CHANGES):
+            if number % 40 == 10:
+                hurt = next(hurts)
+                if hurt == "cut from agents":
+                    wait_for(lambda: _written_unseen(cluster, api), "a write while the agent is cut off")
+                    wait_for(lambda: seen[-1][1] == "past", "what others have written meanwhile")
+                else:
+                    getattr(cluster.leader(), hurt)()
+            if number % 40 == 30:
+                cluster.heal()
+                api.agent.kill()
+                api.agent.start()
+            client.kv_put("w/number", str(number).encode())
+        client.kv_put("w/number", b"last")
+        follower.join(PATIENCE)
+        api.channel.close()
+        api.agent.kill()
+        assert not follower.is_alive()
+    assert [value for _, value in seen if value != "past"] == [*map(str, range(CHANGES)), "last"]
+    assert [revision for revision, _ in seen] == sorted({revision for revision, _ in seen})
+    assert len(breaks) <= CHANGES // 40, "a watch outlives all but its agent"
+
+
+def _written_unseen(cluster: Cluster, api: Api) -> bool:
+    """To a leader that this agent does not reach. False: another one was elected meanwhile, whom it reaches."""
+    leader = cluster.leader()
+    write = Write(Raw(encode(KvPut("w/unseen", b"past"))))
+    cluster.links.cut(leader.links[:1], cut=True)
+    with Straight(leader, f"127.0.0.1:{leader.ports[1]}") as way:
+        before, works, after = way.ask(write), _works(api), way.ask(write)
+    cluster.heal()
+    if not (isinstance(before, Written) and isinstance(after, Written)):
+        return False
+    assert not works, "this agent reaches no leader"
+    return True
+
+
+def _follow(api: Api, position: int, seen: list[tuple[int, str]], breaks: set[int]) -> None:
+    """Watch until the end. `breaks` gets the positions at which the watch broke off: a client that tries again at once may
+    meet the same dying agent twice."""
+    while True:
+        try:
+            for event in api.watch("w/", position):
+                seen.append((event.kv.mod_revision, event.kv.value.decode()))
+                position = event.kv.mod_revision + 1
+                if seen[-1][1] == "last":
+                    return
+        except grpc.RpcError as error:
+            if error.code() != grpc.StatusCode.UNAVAILABLE:
+                raise
+            breaks.add(position)
+
+
+def test_hosts_without_an_agent_ask_those_beside_the_servers(cluster: ServerCluster) -> None:
+    """With certificates, and while one of these hosts is down."""
+    files = str(cluster.folder)
+    for words in (("ca", "create"), ("cert", "create", "host"), ("cert", "create", "app", "--client")):
+        assert not coordctl(cluster, "tls", *words, "--dir", files).returncode
+    names = {"cert_file": "host.pem", "key_file": "host-key.pem", "client_ca_file": "ca.pem"}
+    tls = "tls = true\n[http.tls]\n" + "".join(f'{name} = "{files}/{file}"\n' for name, file in names.items())
+    agents = [Api(cluster, name, tls) for name in ("a", "b")]
+    target = "ipv4:" + ",".join(one.address for one in agents)
+    ca, key, shown = ((cluster.folder / name).read_bytes() for name in ("ca.pem", "app-key.pem", "app.pem"))
+    options = [("grpc.ssl_target_name_override", "localhost")]
+    client = agents[0]
+    client.channel = grpc.secure_channel(target, grpc.ssl_channel_credentials(ca, key, shown), options)
+    wait_for(lambda: _is_put(client), "the first write")
+    agents[0].agent.kill()
+    cluster.servers[0].kill()
+    wait_for(lambda: _is_put(client), "the other host to answer")
+    client.channel = grpc.secure_channel(target, grpc.ssl_channel_credentials(ca), options)
+    with pytest.raises(grpc.RpcError):
+        client.put("a", "3")
+    host, _, port = agents[1].address.partition(":")
+    shown = ssl.get_server_certificate((host, int(port)))
+    assert not coordctl(cluster, "tls", "cert", "create", "new", "--dir", files).returncode
+    for file in ("new.pem", "new-key.pem"):
+        (cluster.folder / file).replace(cluster.folder / file.replace("new", "host"))
+    agents[1].agent.reload()
+    wait_for(lambda: ssl.get_server_certificate((host, int(port))) != shown, "the new certificate")
+    agents[1].agent.kill()
+
+
+def _is_put(api: Api) -> bool:
+    try:
+        return bool(api.put("a", "2"))
+    except grpc.RpcError:
+        return False
+
+
+def test_users_have_the_rights_of_their_roles(api: Api) -> None:
+    """And so have their tokens everywhere else."""
+    api.put("conf/a", "1")
+    for path, document in (
+        ("auth/role/add", {"name": "root"}),
+        ("auth/user/add", {"name": "root", "password": "r"}),
+        ("auth/user/grant", {"user": "root", "role": "root"}),
+        ("auth/role/add", {"name": "reader"}),
+        ("auth/role/grant", {"name": "reader", "perm": {"key": "Y29uZi8=", "range_end": "Y29uZjA="}}),
+        ("auth/user/add", {"name": "ann", "password": "a"}),
+        ("auth/user/grant", {"user": "ann", "role": "reader"}),
+        ("auth/enable", {}),
+    ):
+        api.ask(path, document)
+    token = api.ask("auth/authenticate", {"name": "ann", "password": "a"})["token"]
+    assert api.ask("kv/range", {"key": "Y29uZi9h"}, token)["count"] == "1"
+    root = api.ask("auth/authenticate", {"name": "root", "password": "r"})["token"]
+    put = ("kv/put", {"key": "Y29uZi9h", "value": "Mg=="})
+    for (path, document), given, status in (
+        (put, token, 403),
+        (put, "", 400),
+        (("auth/user/delete", {"name": "root"}), root, 400),
+        (("auth/user/revoke", {"name": "root", "role": "root"}), root, 400),
+        (("auth/role/delete", {"role": "root"}), root, 400),
+    ):
+        with pytest.raises(urllib.error.HTTPError) as refused:
+            api.ask(path, document, given)
+        assert refused.value.code == status
+        refused.value.close()
+    request = urllib.request.Request(f"{api.agent.http}/v1/kv/conf/a?raw", headers={"X-Consul-Token": token})
+    with urllib.request.urlopen(request, timeout=PATIENCE) as reply:
+        assert reply.read() == b"1"
+
+
+def test_what_others_have_set_about_access_stays(cluster: ServerCluster, api: Api) -> None:
+    """The default policy, and what a role's policy says about other things than ranges of keys."""
+    for path, document in (
+        ("auth/role/add", {"name": "root"}),
+        ("auth/user/add", {"name": "root", "password": "r"}),
+        ("auth/user/grant", {"user": "root", "role": "root"}),
+        ("auth/role/add", {"name": "reader"}),
+        ("auth/user/add", {"name": "ann", "password": "a"}),
+        ("auth/user/grant", {"user": "ann", "role": "reader"}),
+        ("auth/enable", {}),
+    ):
+        api.ask(path, document)
+    root, ann = (api.ask("auth/authenticate", {"name": name, "password": name[0]})["token"] for name in ("root", "ann"))
+    with cluster.client(token=root) as client:
+        (policy,) = client.read(ListPolicies("etcd-reader")).value.policies
+        rules = {**json.loads(policy.rules), "service": {"web": "read"}}
+        client.write(AclSetPolicy(policy.id, policy.name, json.dumps(rules), description="by hand", here=True))
+        span = {"key": "YQ==", "range_end": "Yw=="}  # from a on, before c
+        api.ask("auth/role/grant", {"name": "reader", "perm": span}, root)
+        (policy,) = client.read(ListPolicies("etcd-reader")).value.policies
+        assert json.loads(policy.rules) == {**rules, "key_range": {"a\0c": "read"}}
+        assert policy.description == "by hand"
+        assert "header" in api.ask("kv/range", span, ann), "exactly what the role may read"
+        client.write(AclSetPolicy("first", "a-policy", "{}", here=False))
+        (user,) = (one for one in client.read(ListTokens()).value.tokens if one.description == "ann")
+        grants = Grants((*user.policies, "a-policy"))
+        client.write(AclSetToken(user.accessor, b"", "ann", grants=grants, method=user.details.method))
+        assert api.ask("auth/role/get", {"role": "reader"}, ann)["perm"] == [span], "the own role, and none beside it"
+
+        client.write(AclConfigure("allow"))
+        api.ask("auth/disable", {}, root)
+        assert not client.read(ResolveToken()).value.enabled
+        api.ask("auth/enable", {})
+        found = client.read(ResolveToken()).value
+        assert (found.enabled, found.default) == (True, "allow")
+
+
+def test_rights_that_are_given_at_once_are_all_kept(api: Api) -> None:
+    """To one role, and to one user."""
+    roles = [f"r{number}" for number in range(4)]
+    for role in roles:
+        api.ask("auth/role/add", {"name": role})
+    api.ask("auth/user/add", {"name": "ann", "password": "a"})
+    changes = [("user/grant", {"user": "ann", "role": role}) for role in roles]
+    changes += [("role/grant", {"name": "r0", "perm": {"key": key}}) for key in ("YQ==", "Yg==", "Yw==", "ZA==")]
+    with ThreadPoolExecutor(len(changes)) as pool:
+        for _ in pool.map(lambda change: api.ask(f"auth/{change[0]}", change[1]), changes):
+            pass
+    assert api.ask("auth/user/get", {"name": "ann"})["roles"] == roles
+    assert [one["key"] for one in api.ask("auth/role/get", {"role": "r0"})["perm"]] == ["YQ==", "Yg==", "Yw==", "ZA=="]

@@ -1,0 +1,77 @@
+"""Readiness and member lists of real agents that serve etcd's API."""
+
+import json
+import urllib.error
+import urllib.request
+from contextlib import ExitStack
+from pathlib import Path
+
+from coordd.testing import Cluster
+from tests.e2e.agents import AgentProcess, coordctl
+from tests.e2e.cluster import PATIENCE, ServerCluster, wait_for
+from tests.e2e.keys.test_etcd import Api
+from tests.support.ports import own_ports
+
+
+def start_api(stack: ExitStack, cluster: ServerCluster | Cluster, name: str = "a") -> Api:
+    api = Api(cluster, name)
+    stack.callback(lambda: api.agent.kill() if api.agent.running else None)
+    stack.callback(api.channel.close)
+    return api
+
+
+def status_of(request: str | urllib.request.Request) -> int:
+    try:
+        with urllib.request.urlopen(request, timeout=PATIENCE) as reply:
+            return int(reply.status)
+    except urllib.error.HTTPError as error:
+        error.close()
+        return error.code
+
+
+def client_urls(api: Api) -> set[str]:
+    return {url for member in api.ask("cluster/member/list", {})["members"] for url in member["clientURLs"]}
+
+
+def test_new_cluster_is_healthy_only_once_it_accepts_puts(tmp_path: Path) -> None:
+    """A new cluster begins at a feature level without the key history. Here it stays there until the restart."""
+    with ServerCluster(tmp_path, 1) as cluster, ExitStack() as stack:
+        cluster.bootstrap(
+            preload=["from coordd.server.members.feature_levels import Levels", "Levels.due = lambda _: None"]
+        )
+        api = start_api(stack, cluster)
+        probes = [f"http://{api.address}/health", f"http://{api.address}/readyz", f"{api.agent.http}/v1/coordd/ready"]
+        wait_for(lambda: api.agent.figures().get("servers_contact_ms", -1) >= 0, "the agent's first heartbeat")
+        assert [status_of(url) for url in probes] == [503, 503, 503]
+        assert status_of(f"http://{api.address}/livez") == 200
+        cluster.servers[0].kill()
+        cluster.start()
+        wait_for(lambda: any(status_of(url) == 200 for url in probes), "a probe to pass")
+        api.put("a", "1")
+        wait_for(lambda: all(status_of(url) == 200 for url in probes), "all probes to pass")
+
+
+def test_member_list_has_the_endpoints_of_all_agents() -> None:
+    with Cluster() as cluster, ExitStack() as stack:
+        first, second = start_api(stack, cluster, "a"), start_api(stack, cluster, "b")
+        urls = {f"http://{first.address}", f"http://{second.address}"}
+        wait_for(lambda: client_urls(first) == client_urls(second) == urls, "both endpoints in both lists")
+        first.agent.kill()
+        assert client_urls(second) == urls, "as in etcd, an endpoint that is down stays listed"
+
+
+def test_newly_enrolled_agent_is_healthy_only_once_it_accepts_puts() -> None:
+    with Cluster() as cluster, ExitStack() as stack:
+        root, join = cluster.folder / "root", cluster.folder / "join"
+        root.touch(0o600)
+        root.write_text(json.loads(coordctl(cluster, "acl", "bootstrap", "-o", "json").stdout)["secret"])
+        assert not coordctl(cluster, "--token-file", str(root), "acl", "join-token", "--out", str(join)).returncode
+        agent, address = AgentProcess(cluster, "a"), f"127.0.0.1:{own_ports(1)[0]}"
+        agent.configure(f'join_token_file = "{join}"\n[etcd]\naddress = "{address}"')
+        agent.start()
+        stack.callback(agent.kill)
+        wait_for(lambda: status_of(f"http://{address}/health") == 200, "the probe to pass")
+        put = urllib.request.Request(
+            f"http://{address}/v3/kv/put", b'{"key": "YQ=="}', {"Authorization": root.read_text()}
+        )
+        assert status_of(put) == 200

@@ -1,0 +1,147 @@
+"""Does each thing that users keep in coordd survive each event that happens to clusters? Real processes tell:
+
+    python -m tests.e2e.matrix                                         every pair, three at a time: an hour
+    python -m tests.e2e.matrix --part 3/40                             a fortieth of them
+    python -m tests.e2e.matrix --thing lease-freed --event imported    one
+    python -m tests.e2e.matrix --event upgraded --old 61c3528b         from that version; left out without one
+
+After the event the user sees what he saw before, or what was typed was refused with the reason, and has changed nothing.
+All else is a fault, unless `accepted.py` names the page that says so. The command ends with 1 if there is one.
+"""
+
+import argparse
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from pathlib import Path
+
+from tests.e2e.cluster import wait_for
+from tests.e2e.matrix.accepted import page
+from tests.e2e.matrix.events import ACL, EVENTS
+from tests.e2e.matrix.features import THINGS
+from tests.e2e.matrix.sites import PATIENCE, Site
+from tests.e2e.matrix.steps import RefusedError, Steps
+from tests.support import fork_server
+from tests.support.runner.needs import is_there
+
+STEADY_S = {"held": 10.5, "host": 3.0}
+"""What a living program holds must still be so after that: longer than its TTL. So must what an agent compares with the
+catalog every two seconds."""
+ROOT = Path(__file__).parents[3]
+
+
+def differs(look: Callable[[], str], want: str, steady_s: float) -> str:
+    """What the user sees in place of that, at last; "" if it comes within PATIENCE and stays."""
+    until = time.monotonic() + PATIENCE
+    while (seen := look()) != want:
+        if time.monotonic() > until:
+            return seen
+        time.sleep(0.3)
+    time.sleep(steady_s)
+    return "" if (seen := look()) == want else f"right at first, then {seen}"
+
+
+def settled(steps: Steps, lines: str) -> str:
+    seen = steps.look(lines)
+    time.sleep(1)
+    return seen if steps.look(lines) == seen else ""
+
+
+def run(name: str, event_name: str, old: str) -> tuple[str, str]:
+    """The verdict, and what was seen."""
+    thing, event = THINGS[name], EVENTS[event_name]
+    with ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="seam-", ignore_cleanup_errors=True)))
+        site = Site(folder / "dc1", servers=event.servers, source=old if event.old else "", disk_mib=event.disk_mib)
+        steps = Steps(stack.enter_context(site), stack, {})
+        steps.run('until serfHealth GET /v1/health/node/h1 \n until {} POST /v3/kv/range {"key": "b64:none"}')
+        if thing.kind == "rights":
+            steps.run(ACL.format("deny"))
+        steps.run(event.first)
+        want = steps.look(thing.look) if thing.kind == "freed" else ""
+        steps.source = site.agent.source
+        steps.run(thing.make)
+        steps.source = steps.other.source = ""
+        want = want or wait_for(lambda: settled(steps, thing.look), "the same to be seen twice")
+        due = ["" if thing.kind == "held" else thing.meanwhile]  # who holds it lives, unless it is to be freed
+        mistake = "coordctl kv delete --recurse seam/" if thing.kind in ("keys", "held", "freed") else ""
+        steps.words |= {"meanwhile": lambda: steps.run(due.pop()), "mistake": lambda: steps.run(mistake)}
+        refused = ""
+        try:
+            steps.run(event.lines)
+        except (RefusedError, AssertionError) as error:
+            refused = str(error)
+            steps.run("\n".join(due))
+        seen = differs(lambda: steps.where.look(thing.look), want, STEADY_S.get(thing.kind, 1))
+        if source := page(name, event_name, seen or refused):
+            return "accepted", f"{seen or refused} ({source})"
+        if seen:
+            return "FAULT", f"before: {want}; now: {seen}{refused and f'; refused: {refused}'}"
+        return ("refused" if refused else "right"), refused
+
+
+def unpacked(revision: str, folder: Path) -> str:
+    """The PYTHONPATH of an earlier version."""
+    packed = subprocess.run(["git", "archive", revision], cwd=ROOT, check=True, capture_output=True).stdout
+    subprocess.run(["tar", "x"], cwd=folder, input=packed, check=True)
+    if (hook := folder / "build_hook.py").exists():
+        subprocess.run([sys.executable, str(hook)], check=True)
+    return ":".join(str(folder / room) for room in ROOMS)
+
+
+ROOMS = ("coordd", "agent", "cli")
+
+
+def chosen(things: list[str], events: list[str], part: str, old: str) -> list[tuple[str, str]]:
+    """The pairs that concern each other, or every so many-th of them."""
+    pairs = [
+        (thing, event)
+        for event in events
+        for thing in things
+        if THINGS[thing].kind in EVENTS[event].kinds.split()
+        if (old or not EVENTS[event].old) and (is_there("mounts") or not EVENTS[event].disk_mib)
+    ]
+    number, parts = map(int, part.split("/"))
+    return pairs[number - 1 :: parts]
+
+
+def main() -> int:
+    options = argparse.ArgumentParser(
+        prog="python -m tests.e2e.matrix", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    options.add_argument("--thing", action="append", choices=THINGS, help="may be repeated; all if left out")
+    options.add_argument("--event", action="append", choices=EVENTS, help="likewise")
+    options.add_argument("--part", default="1/1", metavar="N/M", help="only these pairs")
+    options.add_argument("--jobs", type=int, default=3, help="pairs at a time")
+    options.add_argument("--old", default="", metavar="REVISION", help="the version before, for `upgraded`")
+    given = options.parse_args()
+    things, events = given.thing or list(THINGS), given.event or list(EVENTS)
+    fork_server.run("coordctl", ["--version"])  # begins the process that all others are forked from
+    with tempfile.TemporaryDirectory() as folder, ThreadPoolExecutor(given.jobs) as pool:
+        old = unpacked(given.old, Path(folder)) if given.old else ""
+
+        def one(pair: tuple[str, str]) -> str:
+            began = time.monotonic()
+            try:
+                verdict, text = run(*pair, old)
+            except Exception as error:
+                verdict, text = "not tried", f"{type(error).__name__}: {error}"
+            told = f"{' '.join(pair)}, {time.monotonic() - began:.0f} s: {' '.join(text.split())}"
+            print(f"{verdict}: {told}", flush=True)
+            return verdict
+
+        pairs = chosen(things, events, given.part, given.old)
+        verdicts = dict(zip(pairs, pool.map(one, pairs), strict=True))
+    if given.part == "1/1":
+        print(f"| | {' | '.join(events)} |\n|---|{'---|' * len(events)}")
+        for thing in things:
+            print(f"| {thing} | {' | '.join(verdicts.get((thing, event), '-') for event in events)} |")
+    return int(not {*verdicts.values()} <= {"right", "refused", "accepted"})
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,40 @@
+"""The tables agree with the docs and with each other. `python -m tests.e2e.matrix` runs them."""
+
+from fnmatch import fnmatchcase
+from pathlib import Path
+
+import pytest
+
+from tests.e2e.matrix.__main__ import chosen
+from tests.e2e.matrix.accepted import ACCEPTED, Page, page
+from tests.e2e.matrix.events import EVENTS
+from tests.e2e.matrix.features import THINGS
+
+DOCS = Path(__file__).parents[3] / "docs"
+
+
+@pytest.mark.parametrize("accepted", sorted({row[3] for row in ACCEPTED}))
+def test_the_page_says_so(accepted: Page) -> None:
+    text = " ".join((DOCS / accepted.name).read_text(encoding="utf-8").split())
+    assert accepted.words
+    assert accepted.words in text
+
+
+def test_the_parts_together_have_each_pair_once() -> None:
+    things, events = list(THINGS), list(EVENTS)
+    pairs = chosen(things, events, "1/1", "old")
+    assert sorted(pairs) == sorted(pair for part in range(1, 8) for pair in chosen(things, events, f"{part}/7", "old"))
+    assert {thing for thing, _ in pairs} == {*things}
+    assert {event for _, event in pairs} >= {name for name, event in EVENTS.items() if not event.disk_mib}
+
+
+def test_accepted_outcomes_name_things_and_events_that_there_are() -> None:
+    for things, events, _, _ in ACCEPTED:
+        assert {*events.split()} <= {*EVENTS}
+        assert any(fnmatchcase(thing, things) for thing in THINGS)
+
+
+def test_what_no_page_accepts_is_a_fault() -> None:
+    assert "has lost it" in page("lease", "restored", "{}")
+    assert page("key", "restored", "{}") == ""
+    assert "Restart" in page("etcd-watch", "overtaken", "lost [5], twice []: n4n n6n")

@@ -1,0 +1,117 @@
+"""Servers that come back with empty disks, as real processes: they are taken in if the operator has allowed it."""
+
+import re
+import shutil
+from pathlib import Path
+from unittest.mock import ANY
+
+from coordd.messages.autopilot import Autopilot, AutopilotInfo, GetAutopilot
+from tests.e2e.cluster import PATIENCE, ServerCluster, ServerProcess, await_log, wait_for
+from tests.e2e.members.test_bootstrap import follows, share_secret
+from tests.e2e.processes.test_kills import read_all
+from tests.e2e.writers import Writers, violations
+
+
+def found(cluster: ServerCluster, *, admit: bool) -> None:
+    """The first leader takes the setting from its file."""
+    share_secret(cluster)
+    for server in cluster.servers:
+        server.config.write_text(f"admit = {str(admit).lower()}\n{server.config.read_text()}")
+    cluster.start()
+    wait_for(lambda: follows(cluster), "all servers to know a leader")
+    with cluster.client() as client:
+        wait_for(
+            lambda: client.read(GetAutopilot()).value == AutopilotInfo(Autopilot(), ANY, ANY, admit), "the setting"
+        )
+
+
+def empty(server: ServerProcess) -> None:
+    """It keeps its key pair, and nothing else."""
+    if server.running:
+        server.kill()
+    shutil.rmtree(server.data)
+    server.start()
+
+
+def test_a_server_with_an_empty_disk_is_taken_in_anew_and_nothing_is_lost(tmp_path: Path) -> None:
+    with ServerCluster(tmp_path) as cluster:
+        found(cluster, admit=True)
+        writers = Writers([(one.client_address, one.keys.public) for one in cluster.servers], each=1)
+        writers.start()
+        lost = cluster.leader()
+        before = cluster.members()[lost.name].id
+        empty(lost)
+
+        def votes_again() -> bool:
+            now = cluster.members().get(lost.name)
+            return now is not None and now.voter and now.id != before
+
+        wait_for(votes_again, "the new life to vote in the place of the old one", 3 * PATIENCE)
+        next(one for one in cluster.followers() if one is not lost).kill()  # now the new disk is needed for a majority
+        books = writers.finish()
+        assert sum(len(book.acknowledged) for book in books.values()) > 0
+        assert not violations(books, read_all(cluster))
+
+
+def test_a_server_with_a_new_name_stands_by(tmp_path: Path) -> None:
+    with ServerCluster(tmp_path, 4) as cluster:
+        share_secret(cluster)
+        late = cluster.servers.pop()
+        for server in cluster.servers:
+            server.config.write_text(f"admit = true\n{server.config.read_text()}")
+        cluster.start()
+        wait_for(lambda: follows(cluster), "all servers to know a leader")
+        late.start()
+        cluster.servers.append(late)
+        wait_for(lambda: late.name in cluster.members(), "the new server to be a member")
+        assert not cluster.members()[late.name].voter
+
+
+def test_the_earlier_life_is_told_that_it_was_removed(tmp_path: Path) -> None:
+    """Its disk comes back in another host."""
+    with ServerCluster(tmp_path) as cluster:
+        found(cluster, admit=True)
+        lost = cluster.followers()[0]
+        before = cluster.members()[lost.name].id
+        lost.kill()
+        raft_port, client_port, meeting_port = cluster.new_ports(3)
+        old = ServerProcess(tmp_path / "elsewhere", lost.name, raft_port, client_port)
+        shutil.copytree(lost.data, old.data)
+        shutil.copy(lost.folder / "key", old.folder / "key")
+        empty(lost)
+
+        def votes_again() -> bool:
+            now = cluster.members().get(lost.name)
+            return now is not None and now.voter and now.id != before
+
+        wait_for(votes_again, "the new life to vote in the place of the old one", 3 * PATIENCE)
+        text = lost.config.read_text().replace(str(lost.folder), str(old.folder))
+        text = text.replace(lost.raft_address, old.raft_address).replace(lost.client_address, old.client_address)
+        old.config.write_text(re.sub('meeting_address = ".*"', f'meeting_address = "127.0.0.1:{meeting_port}"', text))
+        cluster.servers.append(old)
+        old.start()
+        await_log(old, "was removed from this cluster")
+
+
+def test_without_the_operators_word_it_is_refused_with_the_command_to_type(tmp_path: Path) -> None:
+    with ServerCluster(tmp_path) as cluster:
+        found(cluster, admit=False)
+        lost = cluster.followers()[0]
+        empty(lost)
+        others = [server for server in cluster.servers if server is not lost]
+        for told in ("Admit is off", f"add-peer {lost.name} --replaces {lost.name} --raft {lost.raft_address}"):
+            # Whoever leads by then: on a busy machine that may change.
+            wait_for(lambda told=told: any(told in server.log for server in others), f"the leader to log {told!r}")
+        await_log(lost, "Admit is off")
+
+
+def test_when_most_disks_are_lost_the_way_is_to_recover(tmp_path: Path) -> None:
+    with ServerCluster(tmp_path) as cluster:
+        found(cluster, admit=True)
+        left, *lost = cluster.servers
+        for server in lost:
+            server.kill()
+        for server in lost:
+            empty(server)
+        for server in [left, *lost]:
+            await_log(server, f"`coordctl operator recover` on {left.name}")

@@ -1,0 +1,186 @@
+"""All servers of a cluster get new key pairs, one after the other, while a client and an agent write."""
+
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+import zmq
+
+from coordd.client import Client
+from coordd.errors import CoorddError
+from coordd.messages.client import ChangeKeyRequest
+from coordd.transport.security import KeyPair, generate, secure_client, write_key_file
+from coordd.transport.sockets import close_context, endpoint, open_context, open_socket, writable
+from tests.e2e.agents import AgentProcess
+from tests.e2e.cluster import PATIENCE, ServerCluster, ServerProcess, await_log, wait_for
+
+WRITE_SECONDS = PATIENCE
+"""A write that takes longer fails. A change of the leader takes less, also on a busy machine."""
+
+
+def use_pair(server: ServerProcess, pair: KeyPair) -> None:
+    (server.folder / "key").unlink()
+    write_key_file(server.folder / "key", pair)
+
+
+def change_key(cluster: ServerCluster, server: ServerProcess) -> KeyPair:
+    """As docs/cluster.md has it. The list of servers in the files stays as it was. Gives the old pair back."""
+    old, new = server.keys, generate()
+    cluster.operate(ChangeKeyRequest(server.name, new.public))
+    assert server.stop() == 0
+    use_pair(server, new)
+    server.keys = new
+    server.start()
+    wait_for(lambda: keys(cluster, server) == (new.public, ""), f"{server.name} to have the new key alone")
+    return old
+
+
+def keys(cluster: ServerCluster, server: ServerProcess) -> tuple[str, str]:
+    known = cluster.members()[server.name]
+    return known.public_key, known.next_key
+
+
+@contextmanager
+def writing(client: Client, key: str, errors: list[CoorddError]) -> Iterator[None]:
+    """One write after the other, until the end of the block."""
+    done = threading.Event()
+
+    def write() -> None:
+        number = 0
+        while not done.is_set():
+            number += 1
+            try:
+                client.kv_put(key, str(number).encode())
+            except CoorddError as error:
+                errors.append(error)
+            time.sleep(0.02)
+
+    thread = threading.Thread(target=write)
+    thread.start()
+    try:
+        yield
+    finally:
+        done.set()
+        thread.join()
+
+
+def lets_in(server: ServerProcess, pair: KeyPair) -> bool:
+    """Whether a connection to its Raft port comes up under this pair; if not, its log tells. An earlier refusal does not count."""
+    known = len(server.log)
+    context = open_context()
+    try:
+        dealer = open_socket(context, zmq.DEALER, queue=1)
+        secure_client(dealer, server.keys.public, pair)
+        dealer.connect(endpoint(dealer, server.raft_address))
+        wait_for(lambda: writable(dealer) or pair.public in server.log[known:], "an answer to the handshake")
+        return writable(dealer)
+    finally:
+        close_context(context)
+
+
+def test_all_servers_get_new_keys_while_others_write(cluster: ServerCluster) -> None:
+    wait_for(lambda: (cluster.info(cluster.leader()) or {}).get("feature_level", 0) >= 2, "feature level 2")
+    agent = AgentProcess(cluster, "web1")
+    errors: list[CoorddError] = []
+    try:
+        agent.start()
+        local = Client(agent=f"ipc://{agent.folder / 'agent.sock'}", timeout=WRITE_SECONDS)
+        with (
+            cluster.client(timeout=WRITE_SECONDS) as direct,
+            local,
+            writing(direct, "direct", errors),
+            writing(local, "through the agent", errors),
+        ):
+            old = [change_key(cluster, server) for server in cluster.servers]
+        assert errors == []
+        cluster.converged()
+
+        first, second, third = cluster.servers
+        await_log(first, "another key in [[servers]] than the cluster has")
+        await_log(agent, f"{second.client_address} has another key than the one in [[servers]]")
+        assert lets_in(first, second.keys)
+        assert not lets_in(first, old[1])
+        third.stop()
+        use_pair(third, old[2])
+        third.start()
+        assert third.process.wait(60) == 2
+        assert "the cluster knows s3 by" in third.log
+
+        agent.stop()
+        agent.start()  # its file still has the old keys
+        with Client(agent=f"ipc://{agent.folder / 'agent.sock'}", timeout=WRITE_SECONDS) as local:
+            local.kv_put("after", b"x")
+    finally:
+        agent.kill()
+
+
+def test_the_only_server_gets_a_new_key(tmp_path: Path) -> None:
+    with ServerCluster(tmp_path / "one", count=1) as cluster:
+        cluster.bootstrap()
+        wait_for(lambda: (cluster.info(cluster.leader()) or {}).get("feature_level", 0) >= 2, "feature level 2")
+        (server,) = cluster.servers
+        change_key(cluster, server)
+
+
+def test_who_was_away_while_all_others_got_new_keys_finds_them_by_its_file(cluster: ServerCluster) -> None:
+    wait_for(lambda: (cluster.info(cluster.leader()) or {}).get("feature_level", 0) >= 2, "feature level 2")
+    away, *others = cluster.servers
+    assert away.stop() == 0
+    for server in others:
+        change_key(cluster, server)
+    cluster.configure()
+    away.start()
+    cluster.converged()
+
+
+def lose_pair(server: ServerProcess) -> None:
+    """Its data stay whole."""
+    server.kill()
+    server.keys = generate()
+    use_pair(server, server.keys)
+
+
+def test_a_server_whose_pair_is_lost_comes_back_with_its_data_and_another_one(cluster: ServerCluster) -> None:
+    wait_for(lambda: (cluster.info(cluster.leader()) or {}).get("feature_level", 0) >= 2, "feature level 2")
+    lost = cluster.followers()[0]
+    identity = cluster.members()[lost.name].id
+    lose_pair(lost)
+    lost.start()
+    assert lost.process.wait(60) == 2
+    assert f"change-key {lost.name} --public-key '{lost.keys.public}'" in lost.log
+    others = [server for server in cluster.servers if server is not lost]
+    cluster.operate(ChangeKeyRequest(lost.name, lost.keys.public))
+    lost.start()
+    wait_for(lambda: keys(cluster, lost) == (lost.keys.public, ""), f"{lost.name} to have the new key alone")
+    assert cluster.members()[lost.name].id == identity
+    others[0].kill()
+    with cluster.client(timeout=WRITE_SECONDS) as client:
+        client.kv_put("by its vote", b"x")
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_servers_that_have_all_lost_their_pairs_find_together_by_their_files(tmp_path: Path, count: int) -> None:
+    with ServerCluster(tmp_path / "lost", count=count) as cluster:
+        cluster.bootstrap()
+        wait_for(lambda: (cluster.info(cluster.leader()) or {}).get("feature_level", 0) >= 2, "feature level 2")
+        with cluster.client() as client:
+            client.kv_put("before", b"x")
+        for server in cluster.servers:
+            lose_pair(server)
+        cluster.configure(moved=cluster.entries)
+        cluster.start()
+        cluster.leader()
+        for server in cluster.servers:
+            cluster.operate(ChangeKeyRequest(server.name, server.keys.public))
+            wait_for(lambda server=server: keys(cluster, server) == (server.keys.public, ""), "the new key alone")  # type: ignore[misc]
+        cluster.configure()
+        for server in cluster.servers:
+            assert server.stop() == 0
+            server.start()
+        with cluster.client(timeout=WRITE_SECONDS) as client:
+            pair = client.kv_get("before")
+            assert pair is not None
+            assert pair.value == b"x"

@@ -1,0 +1,369 @@
+"""Three real servers: founded once, in every operator's hands, and what clients notice of it."""
+
+import contextlib
+import dataclasses
+import shutil
+import signal
+from pathlib import Path
+from typing import TypeVar
+
+import pytest
+
+from coordd.client import Ask, Client, request_types
+from coordd.errors import (
+    BusyError,
+    ConflictError,
+    CoorddError,
+    NoLeaderError,
+    NotFoundError,
+    OutcomeUnknownError,
+    TimedOutError,
+)
+from coordd.messages.client import (
+    AddServerRequest,
+    BootstrapRequest,
+    Error,
+    Read,
+    RemoveServersRequest,
+    TransferRequest,
+    View,
+)
+from coordd.messages.command import KvPut
+from coordd.messages.query import KvGet, KvList, KvPairs
+from coordd.transport.security import generate
+from tests.e2e.cluster import FOR_NOW, PATIENCE, ServerCluster, ServerProcess, Straight, wait_for
+
+T = TypeVar("T")
+
+
+def put(client: Client, key: str, value: bytes) -> None:
+    """Written, whatever elections there are."""
+
+    def attempt() -> bool:
+        try:
+            return client.kv_put(key, value).ok
+        except FOR_NOW:
+            return False
+
+    wait_for(attempt, f"a put of {key}")
+
+
+def addition(server: ServerProcess, replaces: str = "") -> AddServerRequest:
+    return AddServerRequest(
+        server.name, server.raft_address, server.client_address, server.keys.public, replaces=replaces
+    )
+
+
+def is_voter(cluster: ServerCluster, server: ServerProcess) -> bool:
+    member = cluster.members().get(server.name)
+    return member is not None and member.voter and member.public_key == server.keys.public
+
+
+# --- a cluster comes to be ------------------------------------------------------------------------------------------
+
+
+def test_a_cluster_is_founded_once(cluster: ServerCluster) -> None:
+    with cluster.client() as client:
+        founded = client.servers()
+        put(client, "a", b"1")
+    assert founded.cluster_id
+    assert founded.cluster_name == "test"
+    assert sorted(member.id.partition("#")[0] for member in founded.servers) == ["s1", "s2", "s3"]
+    assert all(member.voter for member in founded.servers)
+    for server in cluster.servers:
+        again = request_types.request(BootstrapRequest(), server=server.client_address)
+        with cluster.client(only=server) as client, pytest.raises(ConflictError, match="belongs to a cluster already"):
+            retried(client, again)
+    with cluster.client() as client:
+        assert client.servers().cluster_id == founded.cluster_id
+        pair = client.kv_get("a")
+        assert pair is not None
+        assert pair.value == b"1"
+
+
+def test_nobody_leads_before_the_founding_and_it_waits_for_everybody(tmp_path: Path) -> None:
+    with ServerCluster(tmp_path) as cluster:
+        first, second, third = cluster.servers
+        first.start()
+        second.start()
+        wait_for(lambda: cluster.info(first) and cluster.info(second), "two servers")
+        with cluster.client(only=first) as client:
+
+            def only_s3_is_missing() -> bool:
+                with pytest.raises(FOR_NOW) as told:
+                    client.request(BootstrapRequest(), timeout=3.0, server=first.client_address)
+                return "hello of: s3;" in str(told.value)
+
+            wait_for(only_s3_is_missing, "the founding to wait for s3 alone")
+            with pytest.raises((NoLeaderError, TimedOutError)):
+                client.write(KvPut("a", b"x"), timeout=1.0)
+            assert wait_for(lambda: cluster.info(first), "figures")["last_index"] == 0
+            third.start()
+            wait_for(lambda: client.servers().cluster_id, "the founding, which was asked for")
+            put(client, "a", b"1")
+
+
+def test_put_and_get_through_each_server(cluster: ServerCluster) -> None:
+    for server in cluster.servers:
+        with cluster.client(only=server) as client:
+            put(client, f"by-{server.name}", server.name.encode())
+    for server in cluster.servers:
+        with cluster.client(only=server) as client:
+            for other in cluster.servers:
+                ask = request_types.read(KvGet(f"by-{other.name}"), consistency="consistent")
+                found = retried(client, dataclasses.replace(ask, server=server.client_address))
+                assert isinstance(found.value, KvPairs)
+                assert [pair.value for pair in found.value.pairs] == [other.name.encode()]
+
+
+def retried(client: Client, ask: Ask[T]) -> T:
+    """The answer, whatever elections there are."""
+
+    def attempt() -> T | None:
+        try:
+            return client.ask(ask)
+        except FOR_NOW:
+            return None
+
+    found = wait_for(attempt, "an answer")
+    assert found is not None
+    return found
+
+
+def test_a_follower_names_the_leader(cluster: ServerCluster) -> None:
+    def named() -> bool:
+        leader = cluster.leader()
+        with Straight(cluster.followers()[0]) as straight:
+            answer = straight.ask(Read(KvGet("a")))
+        return isinstance(answer, Error) and answer.code == "not-leader" and answer.hint == leader.client_address
+
+    wait_for(named, "the leader's address from a follower")
+
+
+# --- and stops, and comes back --------------------------------------------------------------------------------------
+
+
+def test_sigterm_hands_leadership_over(cluster: ServerCluster) -> None:
+    def handed_over() -> bool:
+        """Not by one that has just lost leadership, nor if nobody can take over in time."""
+        leader = cluster.leader()
+        before = len(leader.log)
+        assert leader.stop(PATIENCE) == 0
+        told = leader.log[before:]
+        assert "event=stopped" in told
+        cluster.leader()
+        leader.start()
+        return "event=transfer" in told
+
+    wait_for(handed_over, "a leader to hand over")
+    with cluster.client() as client:
+        put(client, "a", b"1")
+
+
+def test_a_follower_stops_cleanly_and_hands_nothing_over(cluster: ServerCluster) -> None:
+    before = {server: len(server.log) for server in cluster.servers}
+    follower = cluster.followers()[0]
+    assert follower.stop(PATIENCE) == 0
+    told = follower.log[before[follower] :]
+    assert "event=stopped" in told
+    assert "event=transfer" not in told.partition("event=leader")[0]  # it may have been elected meanwhile
+
+
+def test_a_second_sigterm_ends_a_server_at_once(cluster: ServerCluster) -> None:
+    """Both signals come while it is stopped, so that it meets the second before it is done with the first."""
+    leader = cluster.leader()
+    leader.signal(signal.SIGSTOP)
+    leader.signal(signal.SIGTERM)
+    leader.signal(signal.SIGINT)
+    leader.signal(signal.SIGCONT)
+    assert leader.process.wait(PATIENCE) == 1
+    assert "event=stopped" not in leader.log
+
+
+def test_all_servers_stop_and_start_again(cluster: ServerCluster) -> None:
+    with cluster.client() as client:
+        founded = client.servers().cluster_id
+        for number in range(20):
+            put(client, f"k{number}", str(number).encode())
+    for server in cluster.servers:
+        assert server.stop() == 0
+    cluster.start()
+    cluster.leader()
+    with cluster.client() as client:
+        found = retried(client, request_types.read(KvList("k")))
+        assert {pair.key: pair.value for pair in found.value.pairs} == {f"k{n}": str(n).encode() for n in range(20)}
+        assert client.servers().cluster_id == founded
+    figures = cluster.converged()
+    assert len({each["state_digest"] for each in figures}) == 1
+
+
+# --- members come and go --------------------------------------------------------------------------------------------
+
+
+def test_a_server_joins_and_learns_and_votes(cluster: ServerCluster) -> None:
+    with cluster.client() as client:
+        put(client, "before", b"1")
+        joining = cluster.join("s4")
+        answer = cluster.operate(addition(joining))
+        assert "learner" in answer.text or "member already" in answer.text
+        wait_for(lambda: is_voter(cluster, joining), "the learner to become a voter")
+        cluster.converged()
+        put(client, "after", b"2")
+        lead(cluster, joining)
+        # The client was told of three servers: when the fourth leads, it must have learned of that one.
+        put(client, "later", b"3")
+    with cluster.client(only=joining) as client:
+        found = retried(client, request_types.read(KvList("")))
+    assert {pair.key: pair.value for pair in found.value.pairs} == {"before": b"1", "after": b"2", "later": b"3"}
+
+
+def lead(cluster: ServerCluster, server: ServerProcess) -> None:
+    """Have this server lead."""
+
+    def led() -> bool:
+        if cluster.leader() is server:
+            return True
+        with contextlib.suppress(ConflictError):  # it leads already
+            cluster.operate(TransferRequest(server.name))
+        return cluster.leader() is server
+
+    wait_for(led, f"{server.name} to lead")
+
+
+def test_a_member_is_not_added_again(cluster: ServerCluster) -> None:
+    with cluster.client() as client, pytest.raises(ConflictError, match="is a member already"):
+        retried(client, request_types.request(addition(cluster.servers[0])))
+
+
+def test_who_does_not_say_hello_is_not_added(cluster: ServerCluster) -> None:
+    keys = generate()
+    nobody = AddServerRequest("s9", "127.0.0.1:1", "127.0.0.1:2", keys.public)
+    with cluster.client() as client:
+        with pytest.raises(ConflictError, match="s9 has not said hello"):
+            retried(client, request_types.request(nobody, timeout=2.0))
+        assert "s9" not in cluster.members()
+        put(client, "a", b"1")
+
+
+@pytest.mark.parametrize("who", ["follower", "leader"])
+def test_a_removed_server_says_so_and_disturbs_nobody(cluster: ServerCluster, who: str) -> None:
+    leader = cluster.leader()
+    leaving = leader if who == "leader" else cluster.followers()[0]
+    with cluster.client() as client:
+        put(client, "a", b"1")
+        cluster.operate(RemoveServersRequest((leaving.name,)))
+        wait_for(lambda: "event=removed" in leaving.log, "the removed server to say so")
+        said = leaving.log
+        stay = [server for server in cluster.servers if server is not leaving]
+        wait_for(lambda: leads_among(cluster, stay), "a leader among those that stay")
+        wait_for(lambda: leaving.name not in cluster.members(), "the others to tell of themselves alone")
+        for number in range(20):
+            put(client, f"k{number}", b"2")
+        with pytest.raises(NotFoundError):
+            retried(client, request_types.request(RemoveServersRequest((leaving.name,))))
+    assert leaving.running
+    assert "event=candidate" not in leaving.log[len(said) :]
+    assert "event=leader" not in leaving.log[len(said) :]
+
+
+def leads_among(cluster: ServerCluster, servers: list[ServerProcess]) -> bool:
+    return any((figures := cluster.info(server)) and figures["role"] == "leader" for server in servers)
+
+
+def test_leadership_goes_to_whom_it_is_given(cluster: ServerCluster) -> None:
+    for _ in range(3):
+        target = cluster.followers()[0]
+        lead(cluster, target)
+        with cluster.client() as client:
+            put(client, "a", target.name.encode())
+    with cluster.client() as client, pytest.raises(NotFoundError, match="no server s9"):
+        retried(client, request_types.request(TransferRequest("s9")))
+
+
+def test_a_client_told_of_one_server_outlives_it(cluster: ServerCluster) -> None:
+    told = cluster.servers[0]
+    with cluster.client(only=told) as client:
+        put(client, "a", b"1")
+        told.kill()
+        put(client, "a", b"2")
+        pair = retried(client, request_types.kv_get("a", "consistent"))
+        assert pair is not None
+        assert (pair.value, pair.version) == (b"2", 2)
+
+
+# --- a wiped disk is no old friend ----------------------------------------------------------------------------------
+
+
+def test_a_wiped_server_is_not_taken_for_the_old_one(cluster: ServerCluster) -> None:
+    with cluster.client() as client:
+        put(client, "a", b"1")
+        cluster.converged()
+        wiped, other = cluster.followers()
+        wiped.kill()
+        shutil.rmtree(wiped.data)
+        wiped.start()
+        wait_for(lambda: "message of another cluster or life" in wiped.log, "the wiped server to be addressed")
+        advice = f"add-peer {wiped.name} --replaces {wiped.name}"
+        wait_for(lambda: advice in wiped.log, "it to say how it gets back")
+        figures = wait_for(lambda: cluster.info(wiped), "figures")
+        assert (figures["last_index"], figures["role"]) == (0, "follower")
+        old = cluster.members()[wiped.name].id
+        assert old != figures["server"]
+        # Its vote and its acknowledgements must not count: with one more server away there is no quorum.
+        other.kill()
+        with pytest.raises((NoLeaderError, OutcomeUnknownError, TimedOutError, BusyError)):
+            client.write(KvPut("b", b"2"), timeout=4.0)
+        assert wait_for(lambda: cluster.info(wiped), "figures")["last_index"] == 0
+        other.start()
+        cluster.operate(addition(wiped, replaces=wiped.name))
+        wait_for(lambda: is_voter(cluster, wiped) and cluster.members()[wiped.name].id != old, "its new life to vote")
+        put(client, "c", b"3")
+    digests = {each["state_digest"] for each in cluster.converged()}
+    assert len(digests) == 1
+
+
+# --- those who wait for changes -------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("exists", [True, False])
+def test_a_blocking_read_wakes_when_its_key_changes(cluster: ServerCluster, exists: bool) -> None:
+    with cluster.client() as client, cluster.client() as reader:
+        if exists:
+            put(client, "a", b"1")
+        before = retried(reader, request_types.read(KvGet("a")))
+        waiting = reader.start(request_types.read(KvGet("a"), index=before.index, wait=4 * PATIENCE))
+        put(client, "another", b"x")
+        assert not waiting.done()
+        put(client, "a", b"2")
+        after = waiting.result(timeout=PATIENCE)
+    assert after.index > before.index
+    assert isinstance(after.value, KvPairs)
+    assert [pair.value for pair in after.value.pairs] == [b"2"]
+
+
+def test_a_subscription_sees_changes_whoever_dies(cluster: ServerCluster) -> None:
+    """Each server is killed once, so the leader and the one at which the subscription lives are among them."""
+    seen: dict[str, bytes] = {}
+    errors: list[CoorddError] = []
+
+    def look(view: View | CoorddError) -> None:
+        if isinstance(view, CoorddError):
+            errors.append(view)
+            return
+        assert isinstance(view.value, KvPairs)
+        seen.clear()
+        seen.update({pair.key: pair.value for pair in view.value.pairs})
+
+    with cluster.client() as client:
+        client.subscribe(KvList("watched/"), look)
+        expected = {}
+        for round_, server in enumerate(cluster.servers):
+            for key in ("before", "after"):
+                if key == "after":
+                    server.kill()
+                expected[f"watched/{key}"] = str(round_).encode()
+                put(client, f"watched/{key}", str(round_).encode())
+                wait_for(lambda: seen == expected, f"the view to show {expected}")
+            server.start()
+            cluster.converged()
+        assert not errors

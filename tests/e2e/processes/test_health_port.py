@@ -1,0 +1,30 @@
+"""A real server answers probes, and says that it is ready once it leads."""
+
+import urllib.error
+import urllib.request
+from pathlib import Path
+
+from coordd.messages.client import BootstrapRequest
+from tests.e2e.cluster import PATIENCE, ServerCluster, wait_for
+from tests.support.ports import own_ports
+
+
+def test_a_server_says_when_it_is_ready(tmp_path: Path) -> None:
+    (port,) = own_ports(1)
+
+    def status(path: str) -> int:
+        try:
+            with urllib.request.urlopen(f"http://127.0.0.1:{port}/{path}", timeout=30) as answer:
+                return int(answer.status)
+        except urllib.error.HTTPError as error:
+            return error.code
+        except OSError:
+            return 0
+
+    with ServerCluster(tmp_path, count=1, extra=f'health_address = "127.0.0.1:{port}"\n') as cluster:
+        cluster.start()
+        wait_for(lambda: status("alive") == 200, "the server to answer")
+        assert status("ready") == 503
+        with cluster.client() as client:
+            client.request(BootstrapRequest(), timeout=PATIENCE)
+        wait_for(lambda: status("ready") == 200, "the server to be ready")

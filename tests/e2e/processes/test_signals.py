@@ -1,0 +1,127 @@
+"""Signals that daemons and containers send to a server."""
+
+import signal
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from coordd.processes.children import program
+from coordd.transport.security import generate, write_key_file
+from tests.e2e.cluster import PATIENCE, ServerCluster, ServerProcess, run_as, wait_for
+from tests.support.mounts import OWN_MOUNTS
+
+NO_MEANING = [signal.SIGUSR1, signal.SIGUSR2, signal.SIGALRM, signal.SIGIO, signal.SIGRTMIN]
+LOCK = ["lock", "a", "--ttl", "1h", "--"]
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[ServerCluster]:
+    with ServerCluster(tmp_path / "cluster", 1, 'log_level = "warning"\n') as cluster:
+        cluster.bootstrap()
+        yield cluster
+
+
+def hang_up(server: ServerProcess, *expected: str) -> None:
+    before = len(server.log)
+    server.signal(signal.SIGHUP)
+    wait_for(lambda: all(text in server.log[before:] for text in expected), f"{expected} in the log")
+
+
+def test_hup_uses_what_can_change_and_names_what_needs_a_restart(cluster: ServerCluster) -> None:
+    (server,) = cluster.servers
+    text = server.config.read_text().replace('log_level = "warning"', 'log_level = "info"')
+    server.config.write_text(text + "[clients]\nbeat_interval_ms = 1500\n[raft]\nelection_ms = 400\npriority = 7\n")
+    hang_up(
+        server, 'changed="log_level raft.priority clients.beat_interval_ms"', "restart", "settings=raft.election_ms"
+    )
+    hang_up(server, "event=reloaded", "changed=nothing", "settings=raft.election_ms")
+    with cluster.client(timeout=PATIENCE) as client:
+        assert client.kv_put("a", b"b").ok
+
+
+def test_hup_with_a_wrong_file_changes_nothing(cluster: ServerCluster) -> None:
+    (server,) = cluster.servers
+    server.config.write_text(server.config.read_text() + "[limits]\nwatches = 1\n")
+    hang_up(server, "not reloaded", "limits.watches")
+    text = server.config.read_text().partition("[limits]")[0]
+    server.config.write_text(text + "[audit]\nfile = 'none/audit.log'\n")  # with this one it would not start again
+    hang_up(server, "not reloaded", "audit.file")
+    assert cluster.leader() is server
+
+
+def test_hup_tells_that_another_key_pair_waits_for_a_restart(cluster: ServerCluster) -> None:
+    (server,) = cluster.servers
+    (server.folder / "key").unlink()
+    write_key_file(server.folder / "key", generate())
+    hang_up(server, "only after a restart", "another key pair")
+
+
+def test_signals_without_meaning_end_no_server(cluster: ServerCluster) -> None:
+    (server,) = cluster.servers
+    for number in NO_MEANING:
+        server.signal(number)
+    with cluster.client(timeout=PATIENCE) as client:
+        assert client.kv_put("a", b"b").ok
+    assert server.stop() == 0
+
+
+@pytest.mark.needs("mounts")
+def test_the_first_process_of_a_container_collects_orphans(cluster: ServerCluster, tmp_path: Path) -> None:
+    """The locked command leaves a child to process 1, which must not keep it as a zombie."""
+    orphan = "(sleep 0.1 & echo $! >orphan); while test -e /proc/$(cat orphan); do sleep 0.05; done; echo collected"
+    unshare = [*OWN_MOUNTS, "--pid", "--fork", "--mount-proc", "--kill-child"]
+    done = subprocess.run(
+        [*unshare, *program("coordctl"), *LOCK, "sh", "-c", orphan],
+        env=cluster.environment,
+        cwd=tmp_path,
+        capture_output=True,
+        text=True,
+        timeout=PATIENCE,
+        check=False,
+    )
+    assert (done.returncode, done.stdout) == (0, "collected\n"), done.stderr
+
+
+@pytest.mark.needs("mounts")
+def test_a_server_is_stopped_as_the_first_process_of_a_container(cluster: ServerCluster) -> None:
+    (server,) = cluster.servers
+    assert server.stop() == 0
+    before = len(server.log)
+    unshare = [*OWN_MOUNTS, "--pid", "--fork", "--mount-proc", "--kill-child"]
+    with (server.folder / "log").open("ab") as log:
+        process = subprocess.Popen([*unshare, *program("coordd"), "--config", str(server.config)], stderr=log)
+    try:
+        wait_for(lambda: (cluster.info(server) or {}).get("role") == "leader", "it to lead")
+        children = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().split()
+        subprocess.run(["kill", "-TERM", *children], check=True)
+        assert process.wait(60) == 0, server.log[before:]
+    finally:
+        process.kill()
+        process.wait()
+
+
+@pytest.mark.parametrize("closed", ["<&-", ">&-", "2>&-", "<&- >&- 2>&-"])
+def test_a_locked_command_runs_with_closed_streams(cluster: ServerCluster, tmp_path: Path, closed: str) -> None:
+    command = [*program("coordctl"), *LOCK, "sh", "-c", "echo done >file"]
+    script = f'exec "$@" {closed}'
+    ended = subprocess.run(
+        ["sh", "-c", script, "sh", *command], env=cluster.environment, cwd=tmp_path, timeout=PATIENCE
+    )
+    assert (ended.returncode, (tmp_path / "file").read_text()) == (0, "done\n")
+
+
+def test_a_server_starts_with_closed_streams(cluster: ServerCluster) -> None:
+    """Else a database gets the number of standard error, and log lines are written into it."""
+    (server,) = cluster.servers
+    assert server.stop() == 0
+    command = [*program("coordd"), "--config", str(server.config)]
+    process = subprocess.Popen(["sh", "-c", 'exec "$@" <&- >&- 2>&-', "sh", *command])
+    try:
+        run_as(server, process)
+        assert cluster.leader() is server
+        assert server.stop() == 0
+    finally:
+        process.kill()
+        process.wait()

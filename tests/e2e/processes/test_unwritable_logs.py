@@ -1,0 +1,37 @@
+"""No server stops, waits or loses leadership because of its log."""
+
+import os
+import signal
+from pathlib import Path
+
+import pytest
+
+from tests.e2e.cluster import PATIENCE, ServerCluster
+from tests.support.unread import full_pipe
+
+
+def test_a_full_log_disk_ends_no_server_and_no_election(tmp_path: Path) -> None:
+    full = os.open("/dev/full", os.O_WRONLY)
+    with ServerCluster(tmp_path / "cluster") as cluster:
+        for server in cluster.servers:
+            server.error_output = full
+        cluster.bootstrap()
+        first = cluster.leader()
+        first.kill()
+        assert cluster.leader() is not first
+        with cluster.client(timeout=PATIENCE) as client:
+            assert client.kv_put("a", b"b").ok
+        assert [server.stop() for server in cluster.servers if server is not first] == [0, 0]
+    os.close(full)
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+def test_a_log_that_nobody_reads_stops_no_server(tmp_path: Path, number: int) -> None:
+    with full_pipe() as (_, writing), ServerCluster(tmp_path / "cluster", 1) as cluster:
+        (server,) = cluster.servers
+        server.error_output = writing
+        cluster.bootstrap()
+        with cluster.client(timeout=PATIENCE) as client:
+            assert client.kv_put("a", b"b").ok
+        server.signal(number)
+        assert server.process.wait(60) == 0

@@ -1,0 +1,155 @@
+"""docs/install.md, followed word for word on four hosts with systemd, and what the units promise there."""
+
+import re
+import shlex
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.e2e.cluster import wait_for
+from tests.e2e.systemd.hosts import Host
+from tests.e2e.systemd.installed import ROOT, blocks, installed_hosts
+
+NUMBERS = {"alpha": 1, "beta": 2, "gamma": 3, "h1": 21}
+
+pytestmark = [
+    pytest.mark.needs("mounts", "systemd-nspawn", "ip"),
+    pytest.mark.timeout(900),
+    pytest.mark.xdist_group("hosts"),
+]
+
+
+@pytest.fixture(scope="module")
+def installed(programs: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Host]]:
+    """The hosts, once all that stands on the page was typed."""
+    (everywhere, _), *rest = blocks()
+    assert everywhere == list(NUMBERS)
+    replaced: dict[str, str] = {}
+    with installed_hosts(tmp_path_factory.mktemp("install") / "hosts", programs, NUMBERS) as found:
+        for names, lines in rest:
+            for placeholder, value in replaced.items():
+                lines = lines.replace(placeholder, value)
+            for name in names:
+                printed = found[name].shell(lines)
+                if "keys cluster" in lines:
+                    replaced["SECRET OF THE CLUSTER"] = secret_in(printed)
+                    replaced["PUBLIC KEY OF THE SECRET"] = re.findall(r"cluster_key\s+(\S+)", printed)[0]
+                if "acl join-token" in lines:
+                    replaced["SECRET OF THE JOIN TOKEN"] = secret_in(printed)
+        yield found
+
+
+def secret_in(printed: str) -> str:
+    """Of a token that was created."""
+    return str(re.findall(r"secret\S*\s+(\S+)", printed)[-1])
+
+
+def leader(host: Host) -> str:
+    """Name of the leader, as this host's shell is told."""
+    found = re.search(r"^(\S+) .* leader ", host.shell("coordctl operator raft list-peers || true"), re.MULTILINE)
+    return found[1] if found else ""
+
+
+def test_the_page_leads_to_a_cluster_with_a_service(installed: dict[str, Host]) -> None:
+    h1, alpha = installed["h1"], installed["alpha"]
+    wait_for(lambda: "10.0.0.21" in h1.shell("coordctl resolve web.service.coord || true"), "web to be found")
+
+    def roles() -> list[str]:
+        peers = alpha.shell("coordctl operator raft list-peers || true")
+        return sorted(re.findall(r"10\.0\.0\.\d:8310 .* (leader|voter) ", peers))
+
+    wait_for(lambda: roles() == ["leader", "voter", "voter"], "three servers, of which one leads")
+
+
+def test_an_ordinary_user_sees_what_his_token_may(installed: dict[str, Host]) -> None:
+    """He can't use the agent's socket."""
+    h1 = installed["h1"]
+    h1.shell("useradd --create-home --shell /bin/bash ann")
+
+    def ann(lines: str, status: int = 0) -> str:
+        return h1.shell(f"runuser -l ann -c {shlex.quote(lines)} 2>&1", status)
+
+    servers = {(name, "server") for name in NUMBERS if name != "h1"}
+
+    def alive() -> set[tuple[str, str]]:
+        return set(re.findall(r"^(\S+) +(\S+) .* alive ", ann("coordctl members"), re.MULTILINE))
+
+    wait_for(lambda: alive() == servers, "the servers alone")
+    for told in (
+        ann("coordctl members"),
+        ann("coordctl services"),
+        ann("coordctl kv get a", 4),
+        ann("coordctl lock a -- true", 4),
+    ):
+        assert "coordctl acl token create" in told, "it says how to get a token"
+    assert "10.0.0.21" in ann("coordctl resolve web.service.coord")
+    secret = secret_in(installed["alpha"].shell("coordctl acl token create --policy builtin/global-read-only"))
+    settings = "mkdir -p ~/.config/coordd; cd ~/.config/coordd; echo 'token_file = \"token\"' > coordctl.toml"
+    ann(f"{settings}; echo {secret} > token")
+    wait_for(lambda: alive() == {*servers, ("h1", "agent")}, "the agent beside them")
+    wait_for(lambda: re.search(r"^web +passing", ann("coordctl services"), re.MULTILINE), "its service")
+
+
+def test_a_stop_hands_leadership_over(installed: dict[str, Host]) -> None:
+    alpha = installed["alpha"]
+
+    def handed_over() -> bool:
+        """Another one may have been elected just before the stop."""
+        stopped = installed[wait_for(lambda: leader(alpha), "a leader")]
+        stopped.shell("systemctl stop coordd")
+        assert "Result=success" in stopped.shell("systemctl show -p Result coordd")
+        journal = stopped.journal()
+        stopped.shell("systemctl start coordd")
+        return "handed over" in journal or "transfer" in journal
+
+    wait_for(handed_over, "a stop that hands leadership over")
+    wait_for(lambda: leader(alpha), "a leader")
+
+
+def test_a_reload_uses_the_changed_file(installed: dict[str, Host]) -> None:
+    alpha = installed["alpha"]
+    alpha.shell("sed -i '1i log_level = \"debug\"' /etc/coordd/server.toml; systemctl reload coordd")
+    wait_for(lambda: "changed=log_level" in alpha.journal(), "the reload in the journal")
+    wait_for(lambda: "active" in alpha.shell("systemctl is-active coordd || true").split(), "it to be ready again")
+
+
+def test_a_server_that_stands_still_is_started_again(installed: dict[str, Host]) -> None:
+    beta = installed["beta"]
+    beta.shell(
+        "mkdir -p /run/systemd/system/coordd.service.d\n"
+        "printf '[Service]\\nWatchdogSec=2\\n' > /run/systemd/system/coordd.service.d/short.conf\n"
+        "systemctl daemon-reload; systemctl restart coordd; kill -STOP $(systemctl show -P MainPID coordd)"
+    )
+    restarts = "systemctl show -P NRestarts coordd"
+    wait_for(lambda: int(beta.shell(restarts)) > 0, "a restart by the watchdog")
+    beta.shell("rm /run/systemd/system/coordd.service.d/short.conf; systemctl daemon-reload; systemctl restart coordd")
+    wait_for(lambda: "active" in beta.shell("systemctl is-active coordd || true").split(), "it to run")
+
+
+@pytest.mark.parametrize(("unit", "file"), [("coordd", "server.toml"), ("coordd-agent", "agent.toml")])
+def test_a_wrong_file_is_tried_once(installed: dict[str, Host], unit: str, file: str) -> None:
+    host = installed["gamma" if unit == "coordd" else "h1"]
+    host.shell(f"cp /etc/coordd/{file} ~/; echo 'wrong = 1' > /etc/coordd/{file}; systemctl restart {unit} || true")
+    assert host.shell(f"systemctl is-failed {unit}").strip() == "failed"
+    shown = host.shell(f"systemctl show -p NRestarts -p ExecMainStatus {unit}")
+    assert {"NRestarts=0", "ExecMainStatus=2"} <= set(shown.split())
+    host.shell(f"cp ~/{file} /etc/coordd/; systemctl restart {unit}")
+
+
+def test_the_timer_saves_and_each_change_is_kept(installed: dict[str, Host]) -> None:
+    """docs/backup.md, on a host with an agent."""
+    h1, folder = installed["h1"], "/var/lib/coordd-backups"
+    root = f"export COORD_TOKEN={installed['alpha'].shell('cat ~/root.token').strip()}\n"
+    page = (ROOT / "docs/backup.md").read_text()
+    [token, timer] = re.findall(r"^```sh\n(coordctl acl(?:.*\n)*?)(install(?:.*\n)*?)```$", page, re.MULTILINE)[0]
+    h1.shell(timer.replace("SECRET OF THIS TOKEN", secret_in(h1.shell(root + token))))
+    assert "coordd-backup.timer" in h1.shell("systemctl list-timers")
+    h1.shell("systemctl start coordd-backup coordd-backup-log")
+    wait_for(lambda: ".log" in h1.shell(f"ls {folder}"), "a backup with a log")
+    first = h1.shell(f"{root} coordctl kv put color red --output json")
+    h1.shell(f"{root} coordctl kv put color blue")
+    index = re.findall(r'"index": ?(\d+)', first)[0]
+    restore = f"{root} coordctl backup restore {folder} --at {index} || true"
+    wait_for(lambda: "restored" in h1.shell(restore), "the log to have both")
+    assert h1.shell(f"{root} coordctl kv get color").strip() == "red"

@@ -1,0 +1,140 @@
+"""Debian's chromium, driven by selenium, and a small cluster to look at."""
+
+import contextlib
+import json
+import os
+import shutil
+import subprocess
+import sys
+import urllib.request
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import TypeVar
+
+from selenium import webdriver
+from selenium.common.exceptions import StaleElementReferenceException
+from selenium.webdriver.chrome.service import Service
+from selenium.webdriver.common.by import By
+
+from tests.e2e.cluster import PATIENCE, wait_for
+from tests.support import fork_server
+from tests.support.dev_ports import dev_ports, told_by
+
+__all__ = ["HOSTILE", "Dev", "Page", "browser", "dev", "drawn", "resize"]
+
+T = TypeVar("T")
+
+HOSTILE = "<img src=x onerror=alert(1)>"
+"""What must stay text wherever it is shown."""
+
+_FLAGS = [
+    "--headless=new",
+    "--disable-gpu",
+    "--disable-quic",
+    "--no-first-run",
+    "--disable-background-networking",
+    "--disable-component-update",
+    "--disable-sync",
+]
+
+
+@contextlib.contextmanager
+def browser(width: int = 1100, height: int = 720) -> Iterator[webdriver.Chrome]:
+    options = webdriver.ChromeOptions()
+    options.binary_location = shutil.which("chromium") or ""
+    # As root chromium does not start with its sandbox.
+    for flag in [*_FLAGS, f"--window-size={width},{height}", *(["--no-sandbox"] if os.geteuid() == 0 else [])]:
+        options.add_argument(flag)
+    options.set_capability("goog:loggingPrefs", {"browser": "ALL"})
+    driver = webdriver.Chrome(options=options, service=Service(shutil.which("chromedriver")))
+    driver.set_script_timeout(PATIENCE)
+    try:
+        yield driver
+    finally:
+        driver.quit()
+
+
+def resize(driver: webdriver.Chrome, width: int, height: int, *, phone: bool) -> None:
+    size = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": phone}
+    driver.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", size)
+
+
+def drawn(use: Callable[[], T]) -> T:
+    """What `use` makes of elements that it finds: again, if the page has drawn one anew before it was done."""
+    while True:
+        with contextlib.suppress(StaleElementReferenceException):
+            return use()
+
+
+class Page:
+    def __init__(self, driver: webdriver.Chrome, address: str) -> None:
+        self.driver = driver
+        self.address = address
+
+    def open(self, view: str) -> None:
+        self.driver.get("about:blank")
+        self.driver.get(f"{self.address}#/{view}")
+
+    def go(self, view: str) -> None:
+        """Without loading the page anew."""
+        self.driver.execute_script("location.hash = arguments[0]", f"#/{view}")
+
+    def text(self, selector: str = "main") -> str:
+        return drawn(lambda: "\n".join(each.text for each in self.driver.find_elements(By.CSS_SELECTOR, selector)))
+
+    def sees(self, *words: str, where: str = "main") -> None:
+        wait_for(lambda: all(word in self.text(where) for word in words), f"{words} on the page")
+
+    def click(self, words: str) -> None:
+        drawn(lambda: self.driver.find_element(By.XPATH, f"//button[normalize-space()='{words}']").click())
+
+    def complaints(self) -> list[str]:
+        """What the browser's console says, but for answers that were refused."""
+        lines = [entry["message"] for entry in self.driver.get_log("browser")]
+        return [line for line in lines if "Failed to load resource" not in line]
+
+
+class Dev:
+    """What `coordctl dev` has started."""
+
+    def __init__(self, process: "subprocess.Popen[str]", agent: str, http: str) -> None:
+        self.process = process
+        self.agent = agent
+        self.page = f"{http}/ui/"
+        kept = {key: value for key, value in os.environ.items() if not key.startswith("COORD_")}
+        self.environment = {**kept, "COORD_TIMEOUT_S": str(PATIENCE)}
+
+    def coordctl(self, *arguments: str, token: str = "") -> str:
+        environment = self.environment | ({"COORD_TOKEN": token} if token else {})
+        done = fork_server.run("coordctl", ["--agent", self.agent.removeprefix("ipc://"), *arguments], environment)
+        assert done.returncode == 0, done.stderr
+        return done.stdout
+
+    def put(self, path: str, document: object) -> None:
+        """Ask the agent's HTTP API for a change."""
+        address = f"{self.page.removesuffix('/ui/')}{path}"
+        request = urllib.request.Request(address, json.dumps(document).encode(), method="PUT")
+        with urllib.request.urlopen(request, timeout=PATIENCE):
+            pass
+
+
+@contextlib.contextmanager
+def dev(folder: Path, *arguments: str) -> Iterator[Dev]:
+    command = [
+        sys.executable,
+        "-m",
+        "coordd_cli.main",
+        "dev",
+        "--output",
+        "json",
+        "--data-dir",
+        str(folder),
+        *dev_ports(),
+        *arguments,
+    ]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            where = told_by(process)
+            yield Dev(process, where["agent"], where["http"])
+        finally:
+            process.terminate()

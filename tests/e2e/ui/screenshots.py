@@ -1,0 +1,66 @@
+"""`make screenshots`: draws the pictures in docs/web-ui.md anew, from a small cluster with something to see."""
+
+import tempfile
+import time
+from itertools import product
+from pathlib import Path
+
+from coordd.client import Client
+from tests.e2e.ui.browser import Dev, browser, dev, resize
+
+FOLDER = Path(__file__).parents[3] / "docs" / "images"
+VIEWS = {
+    "servers": "servers",
+    "services": "services",
+    "node": "nodes/dev",
+    "key": "keys/config/web/limits",
+    "happened": "happened",
+}
+SIZES = {"": (1280, 640), "-phone": (390, 640)}
+WRITING_SECONDS = 60
+DRAWN_SECONDS = 2
+
+
+def fill(cluster: Dev) -> None:
+    services = (
+        ("web", ("v2", "public")),
+        ("api", ("v2",)),
+        ("billing", ("v1",)),
+        ("database", ("primary",)),
+        ("search", ("v7",)),
+    )
+    for name, tags in services:
+        options = [word for tag in tags for word in ("--tag", tag)]
+        cluster.coordctl("services", "register", name, "--port", "8080", "--ttl", "1h", *options)
+    cluster.coordctl("checks", "pass", "service:web")
+    cluster.coordctl("checks", "pass", "service:database")
+    cluster.coordctl("checks", "warn", "service:api", "--note", "p99 is 1,240 ms, above 1,000 ms")
+    cluster.coordctl("checks", "fail", "service:billing", "--note", "connection refused by 10.0.0.7:5432")
+    cluster.coordctl("services", "maintenance", "on", "search", "--reason", "Moves to new disks until 14:00")
+    cluster.coordctl("kv", "put", "config/web/limits", "connections = 1000\ntimeout = 5s\n")
+
+
+def main() -> None:
+    FOLDER.mkdir(exist_ok=True)
+    with tempfile.TemporaryDirectory() as folder, dev(Path(folder)) as cluster, browser() as driver:
+        fill(cluster)
+        _write(cluster.agent)
+        for (name, view), (kind, (width, height)) in product(VIEWS.items(), SIZES.items()):
+            resize(driver, width, height, phone=bool(kind))
+            driver.get("about:blank")
+            driver.get(f"{cluster.page}#/{view}")
+            time.sleep(DRAWN_SECONDS)
+            driver.save_screenshot(str(FOLDER / f"{name}{kind}.png"))
+
+
+def _write(agent: str) -> None:
+    """More and more, for the plots."""
+    began = time.monotonic()
+    with Client(agent=agent) as client:
+        while (passed := time.monotonic() - began) < WRITING_SECONDS:
+            client.kv_put("counter", str(passed).encode())
+            time.sleep(0.1 - 0.09 * passed / WRITING_SECONDS)
+
+
+if __name__ == "__main__":
+    main()

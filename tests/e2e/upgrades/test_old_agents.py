@@ -1,0 +1,74 @@
+"""New programs through an agent that was not restarted yet: an upgrade begins with the servers.
+
+The "released agent" is today's code that knows the locks of feature level 1 only; with `COORDD_RELEASED=FOLDER` it is the source
+of 6a3db44 in that folder.
+"""
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from coordd.client import Client
+from coordd.client.http_client import HttpClient
+from coordd.errors import ConflictError
+from tests.e2e.agents import AgentProcess, coordctl
+from tests.e2e.cluster import PATIENCE, ServerCluster
+
+RELEASED = """
+from coordd.client import core, over_http
+from coordd.errors import TransportError
+from coordd.messages.client import Info, Read, Written
+from coordd.messages.command import AcquiredLocks
+from coordd.messages.lock import ListSessionLocks
+from coordd_agent.consul import relayed
+from coordd_agent.info import Figures
+from coordd_agent.requests import local
+
+def without(decode, too_new):
+    def decode_older(frame):
+        message = decode(frame)
+        if too_new(message.body):
+            raise TransportError("unreadable request: of a later version")
+        return message
+    return decode_older
+
+core.decode_reply = without(core.decode_reply, lambda body: isinstance(getattr(body, "result", None), AcquiredLocks))
+for module in (local, relayed):
+    asks = lambda body: isinstance(body, Read) and isinstance(body.query, ListSessionLocks)
+    module.decode_local_request = without(module.decode_local_request, asks)
+tell = Figures.info
+Figures.info = lambda self: Info({name: value for name, value in tell(self).figures.items() if name != "version"})
+"""
+RELEASED_SOURCE = os.environ.get("COORDD_RELEASED", "")
+
+
+@pytest.fixture
+def agent(cluster: ServerCluster) -> Iterator[AgentProcess]:
+    agent = AgentProcess(cluster, "old")
+    if RELEASED_SOURCE:
+        folders = ":".join(str(Path(RELEASED_SOURCE) / part) for part in ("coordd", "agent", "cli"))
+        agent.wrapper = ["env", f"PYTHONPATH={folders}"]
+    agent.start(first="" if RELEASED_SOURCE else RELEASED)
+    yield agent
+    agent.kill()
+
+
+def test_locks_are_taken_through_an_agent_of_an_earlier_version(agent: AgentProcess) -> None:
+    done = coordctl(agent.cluster, "lock", "nightly", "--", "echo", "worked", agent=agent)
+    assert (done.returncode, done.stdout) == (0, "worked\n"), done.stderr
+    for client in (Client(agent=str(agent.socket), timeout=PATIENCE), HttpClient(agent.http, timeout=PATIENCE)):
+        with client:
+            with client.lock("nightly", wait=PATIENCE) as lock:
+                client.kv_put("report", "x", fence=lock.fence)
+            with pytest.raises(ConflictError, match="restart coordd-agent"), client.lock("nightly", shared=True):
+                pass
+            with pytest.raises(ConflictError, match="restart coordd-agent"):
+                next(client.changes())
+
+
+def test_fields_that_an_earlier_agent_would_leave_out_are_refused(agent: AgentProcess) -> None:
+    refused = coordctl(agent.cluster, "services", "register", "web", "--zone", "a", agent=agent)
+    assert (refused.returncode, "restart coordd-agent" in refused.stderr) == (1, True)
+    assert coordctl(agent.cluster, "services", "register", "web", "--port", "80", agent=agent).returncode == 0

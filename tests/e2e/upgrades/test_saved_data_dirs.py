@@ -1,0 +1,51 @@
+"""A data folder of each released version opens whole: what was stored is there, the agent has its services, writes go on."""
+
+from pathlib import Path
+
+import pytest
+
+from coordd.client import Client
+from coordd.messages import query as q
+from tests.e2e.agents import coordctl
+from tests.e2e.cluster import wait_for
+from tests.e2e.saved_data_dirs import FOLDER, KEYS, LOCK, NODE, POLICY, SavedCluster
+
+FILES = sorted(FOLDER.glob("*.tar.xz"))
+
+
+@pytest.mark.parametrize("file", FILES, ids=[file.name.partition(".")[0] for file in FILES])
+@pytest.mark.xdist_group("saved folders")  # their addresses stand in them
+def test_a_released_versions_folder_opens_whole(tmp_path: Path, file: Path) -> None:
+    with SavedCluster(tmp_path) as cluster:
+        cluster.unpack(file)
+        cluster.start()
+        cluster.leader()
+        with cluster.client(timeout=60) as client:
+            _is_whole(client)
+            client.kv_put("written", b"later")
+        cluster.converged()
+        agent = cluster.agent()
+        agent.start()
+        try:
+            assert "web" in coordctl(cluster, "services", "list", "--local", agent=agent).stdout
+            wait_for(
+                lambda: "web" in coordctl(cluster, "services", "list", agent=agent).stdout, "its service in the catalog"
+            )
+        finally:
+            agent.stop()
+
+
+def _is_whole(client: Client) -> None:
+    stored = {pair.key: pair.value for pair in client.kv_list()}
+    stored.pop(f"{LOCK}/.lock", None)  # from level 2 on a lock is a key
+    assert stored == KEYS | {"leader": b"db1"}
+    session = client.kv_get("leader").session  # type: ignore[union-attr]
+    assert session
+    assert [lock.holder for lock in client.read(q.ListLocks(LOCK)).value.locks] == [session]
+    (entry,) = client.read(q.ServiceHealth("postgres")).value.entries
+    assert (entry.node.address, entry.node.meta) == (NODE.address, NODE.meta)
+    assert (entry.service.service, entry.checks[0].check) == (NODE.services[0], NODE.checks[0])
+    assert [(policy.name, policy.rules) for policy in client.read(q.ListPolicies()).value.policies] == [("web", POLICY)]
+    assert [(token.accessor, token.policies) for token in client.read(q.ListTokens()).value.tokens] == [
+        ("web-1", ("web",))
+    ]

@@ -1,1 +1,0 @@
-"""A search through every order of events in a small cluster, with the production core. See docs/proof.md."""

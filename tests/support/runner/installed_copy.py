@@ -1,0 +1,28 @@
+"""Whether the tests meet the source that lies beside them: an installed copy of an earlier one would hide every change."""
+
+import filecmp
+import functools
+from importlib.util import find_spec
+from pathlib import Path
+
+__all__ = ["find_difference"]
+
+ROOT = Path(__file__).parents[3]
+SOURCES = {"coordd": ROOT / "coordd", "coordd_agent": ROOT / "agent", "coordd_cli": ROOT / "cli"}
+
+
+@functools.cache
+def find_difference() -> str | None:
+    """None, or what to do."""
+    for package, folder in SOURCES.items():
+        spec = find_spec(package)
+        if spec is None or spec.origin is None or (installed := Path(spec.origin).parents[1]) == folder:
+            continue
+        for source in (folder / package).rglob("*.py"):
+            copy = installed / source.relative_to(folder)
+            if not copy.exists() or not filecmp.cmp(source, copy, shallow=False):
+                return (
+                    f"{source.relative_to(ROOT)} is not what is installed: `make dev` makes an installation that follows "
+                    "the source, `make test` installs it anew"
+                )
+    return None

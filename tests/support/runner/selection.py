@@ -1,0 +1,85 @@
+"""Which tests run: by `pytest` alone the quick ones; what is named on its command line runs whole.
+
+slow.txt has the slow ones, as measured (cpu_time.py). A new test counts as most tests of its file do, and in a new file
+as most of its folder below `tests`.
+`@pytest.mark.promised` has a slow one run among the quick: it shows what README.md promises.
+"""
+
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+
+import pytest
+
+from tests.correctness.sim.part import part_of
+
+__all__ = ["LIST", "find_slow", "leave_out", "name_of", "read_seconds"]
+
+LIST = Path(__file__).with_name("slow.txt")
+LONG_S = 4.0
+"""From here on `--slow` takes a test only with its part."""
+
+
+def name_of(nodeid: str) -> str:
+    """Without its parameters."""
+    return nodeid.partition("[")[0]
+
+
+def file_of(name: str) -> str:
+    return name.partition("::")[0]
+
+
+def room_of(name: str) -> tuple[str, ...]:
+    """Return the folder below `tests` that has the test."""
+    return Path(file_of(name)).parent.parts[:3]
+
+
+def read_seconds() -> dict[str, float]:
+    lines = (line.split("\t") for line in LIST.read_text(encoding="utf-8").splitlines())
+    return {name: float(seconds) for seconds, name in lines}
+
+
+def find_slow(listed: Iterable[str], names: Iterable[str]) -> set[str]:
+    """Return the slow ones of all these names: those listed, and those most of whose neighbours are."""
+    every, slow = set(names), set(listed)
+    for place in (file_of, room_of):
+        count, slow_there = Counter(map(place, every)), Counter(map(place, slow & every))
+        slow |= {name for name in every if 2 * slow_there[place(name)] > count[place(name)]}
+    return slow & every
+
+
+def only_quick(config: pytest.Config) -> bool:
+    """Whether nothing was named."""
+    named = config.option.keyword or config.option.markexpr or config.args_source != pytest.Config.ArgsSource.TESTPATHS
+    return not named and config.option.rest is None
+
+
+def leave_out(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Take the tests from the list that this run is not for."""
+    if not (quick := only_quick(config)) and config.option.rest is None:
+        return
+    seconds = read_seconds()
+    slow = find_slow(seconds, {name_of(item.nodeid) for item in items})
+    late = set() if quick else others_long(seconds, config.option.rest)
+
+    def is_quick(item: pytest.Item) -> bool:
+        return name_of(item.nodeid) not in slow or item.get_closest_marker("promised") is not None
+
+    def runs(item: pytest.Item) -> bool:
+        if quick:
+            return is_quick(item)
+        return not (is_quick(item) and item.get_closest_marker("needs") is None) and name_of(item.nodeid) not in late
+
+    if left := [item for item in items if not runs(item)]:
+        config.hook.pytest_deselected(items=left)
+        items[:] = [item for item in items if runs(item)]
+
+
+def others_long(seconds: Mapping[str, float], part: tuple[int, int]) -> set[str]:
+    """Return the long ones of all parts but this. Those of a file stay together: they may share a cluster."""
+    files = Counter[str]()
+    for name, measured in seconds.items():
+        if measured >= LONG_S:
+            files[file_of(name)] += int(measured)
+    own = part_of([file for file, _ in files.most_common()], part)
+    return {name for name in seconds if seconds[name] >= LONG_S and file_of(name) not in own}

@@ -1,0 +1,1 @@
+"""Unit tests, in a directory for each package of the source."""

@@ -1,0 +1,115 @@
+"""Who gets through etcd's API: each method, asked with each kind of token."""
+
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from typing import Any
+
+from coordd.messages.command import Command
+from coordd.types import make_server_id
+from coordd_agent.etcd.audit import READING
+from coordd_agent.etcd.caller import number_of
+from coordd_agent.etcd.connection.server import METHODS
+from coordd_agent.etcd.connection.wire import Message
+from coordd_agent.etcd.errors import DENIED, NO_USER, NOT_FOUND, UNAUTHENTICATED, UNIMPLEMENTED, EtcdError
+from tests.unit.agent.etcd.served import Etcd
+
+NOTE = """Here management has made the user `ann`, the lease 7 and the leader of `other/e`. A user has the rights of his roles.
+
+- **What one call may cost all others.** A request has 2 MiB and a response 2 GiB at most. A connection with many unanswered
+  calls is read more slowly. Open calls and unsent responses share 256 MiB, of which one token gets three quarters.
+  Passwords are looked at one by one, each user's in its turn.
+- **What is left of a call whose client goes away.** A write that was sent takes effect. `Lock` and `Campaign` take their
+  key back. `AuthEnable` and changes of users and roles are complete or can be repeated, and nobody waits for them."""
+KEY, LEASE = {"key": b"other/a"}, {"ID": 7}
+"""The lease is management's, as the user `ann` is."""
+LEADER = {"leader": {"name": b"other/e", "key": b"other/e/7", "lease": 7, "rev": 28}}
+REQUESTS: dict[str, dict[str, Any]] = {
+    "Range": KEY,
+    "RangeStream": KEY,
+    "Put": KEY,
+    "DeleteRange": KEY,
+    "Txn": {"success": [{"request_put": KEY}]},
+    "Compact": {"revision": 9},
+    "Watch": {"create_request": KEY},
+    "MoveLeader": {"targetID": number_of(make_server_id("a", "0" * 32))},
+    "LeaseGrant": {"TTL": 60},
+    "LeaseRevoke": LEASE,
+    "LeaseKeepAlive": LEASE,
+    "LeaseTimeToLive": {**LEASE, "keys": True},
+    "Lock": {"name": b"other/l"},
+    "Unlock": {"key": b"other/l/7"},
+    "Campaign": {"name": b"other/e", "lease": 7},
+    "Leader": {"name": b"other/e"},
+    "Observe": {"name": b"other/e"},
+    "Proclaim": LEADER,
+    "Resign": LEADER,
+    "Authenticate": {"name": "ann", "password": "a"},
+    "UserAdd": {"name": "bob"},
+    "UserGet": {"name": "ann"},
+    "UserDelete": {"name": "ann"},
+    "UserChangePassword": {"name": "ann", "password": "b"},
+    "UserGrantRole": {"user": "ann", "role": "web"},
+    "UserRevokeRole": {"name": "ann", "role": "app"},
+    "RoleAdd": {"name": "new"},
+    "RoleGet": {"role": "web"},
+    "RoleDelete": {"role": "web"},
+    "RoleGrantPermission": {"name": "web", "perm": {"key": b"b"}},
+    "RoleRevokePermission": {"role": "web", "key": b"a"},
+}
+"""What each method is asked, if it needs to be told something."""
+
+
+async def served(commands: Callable[[], Iterable[Command]]) -> Etcd:
+    """`commands` make the tokens, with `root` for management, and begin access control."""
+    etcd = Etcd()
+    for command in commands():
+        etcd.state.world.run(command)
+    for role in ("web", "app"):
+        await etcd.call("RoleAdd", "root", name=role)
+    await etcd.call("RoleGrantPermission", "root", name="web", perm={"key": b"a"})
+    await etcd.call("UserAdd", "root", name="ann", password="a")
+    await etcd.call("UserGrantRole", "root", user="ann", role="app")
+    await etcd.call("UserAdd", "root", name="root", password="r")
+    await etcd.call("RoleAdd", "root", name="root")
+    await etcd.call("UserGrantRole", "root", user="root", role="root")
+    await etcd.call("LeaseGrant", "root", TTL=60, ID=7)
+    for key in (b"other/a", b"other/e/7"):
+        await etcd.call("Put", "root", key=key, lease=7)
+    assert (await etcd.call("Leader", "root", name=b"other/e")).kv.create_revision == LEADER["leader"]["rev"]
+    return etcd
+
+
+async def rows(
+    commands: Callable[[], Iterable[Command]], tokens: Mapping[str, str]
+) -> AsyncIterator[tuple[str, list[str]]]:
+    """`tokens`: secrets by the heading of their column; the first is management's."""
+    readers = await served(commands)
+    for method in sorted(METHODS, key=lambda one: one.name):
+        service, _, name = method.name.rpartition(".")[2].partition("/")
+        told = []
+        for token in tokens.values():
+            etcd = readers if method.name in READING else await served(commands)
+            told.append(await _told(etcd, method.name, token))
+        if told[0] != "not there":
+            assert told[0] != "no", f"{method.name} can't be tried"
+            looks = method.name in READING
+            words = [one if isinstance(one, str) else "some" if looks and one != told[0] else "yes" for one in told]
+            yield f"`{service}.{name}`", words
+
+
+async def _told(etcd: Etcd, name: str, token: str) -> Message | str:
+    try:
+        fields = {} if name.startswith("grpc.health.") else REQUESTS.get(name.partition("/")[2], {})
+        response = await etcd.call(name, token, **fields)
+    except EtcdError as error:
+        if error.code == UNIMPLEMENTED:
+            return "not there"
+        if error.code in (DENIED, UNAUTHENTICATED, NOT_FOUND) or _is_denial(error.text):
+            return "no"
+        raise
+    if hasattr(response, "header"):
+        response.ClearField("header")
+    return "no" if _is_denial(getattr(response, "cancel_reason", "")) else response
+
+
+def _is_denial(text: str) -> bool:
+    return "permission denied" in text or NO_USER.text in text

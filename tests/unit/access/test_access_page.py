@@ -1,0 +1,27 @@
+"""The policies of docs/access.md can be typed as they stand there, and allow what the page says."""
+
+import re
+from pathlib import Path
+
+from coordd.access.authorizer import Authorizer
+from coordd.access.consul_rules import rules_of
+from coordd.access.rules import parse_rules
+
+PAGE = (Path(__file__).parents[3] / "docs" / "access.md").read_text(encoding="utf-8")
+
+
+def test_every_policy_of_the_page_is_read() -> None:
+    cells = re.findall(r"\| (?:and )?`(\w+ (?:=|\"[^`]*\{)[^`]*)` \|$", PAGE, re.MULTILINE)
+    assert len(cells) == PAGE.partition("| Rules |")[2].partition("\n\n")[0].count("\n| ")
+    for cell in cells:
+        parse_rules(rules_of(cell))
+
+
+def test_the_first_example_allows_what_the_page_says() -> None:
+    example = re.search(r"```hcl\n(.*?)```", PAGE, re.DOTALL)
+    assert example
+    token = Authorizer([parse_rules(rules_of(example[1]))])
+    assert token.allows("key", "app/color", "read")
+    assert not token.allows("key", "app/color", "write")
+    assert token.allows("key", "app/limit", "write")
+    assert not token.allows("key", "app/secret/x", "read")

@@ -1,0 +1,74 @@
+"""Why a token may, and who would lose what."""
+
+import pytest
+
+from coordd.access.authorizer import Access
+from coordd.access.explain import explain, losses, reason_of, split_resource
+from coordd.errors import InvalidError, NotFoundError
+from coordd.messages.acl_query import ExplainedToken, ExplainedTokens, Source
+
+WEB = Source("policy web", "web", '{"key_prefix": {"app/": "write", "app/secret/": "deny"}, "operator": "read"}')
+TEAM = Source("policy team of role ops", "team", '{"key": {"app/a": "read"}, "service_prefix": {"": "read"}}')
+ETCD = Source("role etcd", "etcd", '{"key_range": {"app/b\\u0000app/d": "write", "x/\\u0000x0": "read"}}')
+TOKEN = ExplainedToken("t", "one", False, (WEB, TEAM, ETCD))
+ROOT = ExplainedToken("root", "", True, (WEB,))
+
+
+def found(*tokens: ExplainedToken) -> ExplainedTokens:
+    return ExplainedTokens(True, "deny", tokens)
+
+
+@pytest.mark.parametrize(
+    ("resource", "access", "allowed", "why"),
+    [
+        ("key:app/x", "write", True, 'key_prefix "app/" = write, by policy web'),
+        ("key:app/a", "write", False, 'key "app/a" = read, by policy team of role ops'),
+        ("key:app/secret/x", "read", False, 'key_prefix "app/secret/" = deny, by policy web'),
+        ("key:app/c", "write", True, 'key_prefix "app/" = write, by policy web'),
+        ("key:x/1", "read", True, "key_range has this key for read, by role etcd"),
+        ("key:x/1", "write", False, "none of its rules speaks of it, and the default is deny"),
+        ("operator", "read", True, "operator = read, by policy web"),
+        ("service:Web", "read", True, 'service_prefix "" = read, by policy team of role ops'),
+        ("node:n1", "read", False, "none of its rules speaks of it, and the default is deny"),
+    ],
+)
+def test_the_deciding_rule_is_named(resource: str, access: Access, allowed: bool, why: str) -> None:
+    assert reason_of(found(TOKEN), TOKEN, *split_resource(resource), access) == (allowed, why)
+
+
+def test_a_token_that_does_not_exist_has_no_reason_but_the_anonymous_one_does() -> None:
+    assert explain(found(TOKEN), "t", "operator", "read").allowed
+    assert not explain(found(), "anonymous", "operator", "read").allowed
+    with pytest.raises(NotFoundError, match="no token with the accessor 'x'"):
+        explain(found(), "x", "operator", "read")
+
+
+def test_management_and_no_access_control_need_no_rule() -> None:
+    assert reason_of(found(ROOT), ROOT, "acl", "", "write").allowed
+    off = ExplainedTokens(False, "deny", (TOKEN,))
+    assert "access control is off" in reason_of(off, TOKEN, "acl", "", "write").why
+
+
+def test_a_misspelt_resource_is_refused() -> None:
+    with pytest.raises(InvalidError, match="no resource 'keys'"):
+        split_resource("keys:a")
+
+
+@pytest.mark.parametrize(("text", "told"), [("key", "which key"), ("operator:", "as a whole"), ("acl:x", "as a whole")])
+def test_what_is_ruled_by_name_needs_one(text: str, told: str) -> None:
+    with pytest.raises(InvalidError, match=told):
+        split_resource(text)
+
+
+def test_who_loses_and_gains_what() -> None:
+    told = losses(found(TOKEN, ROOT), "web", '{"key_prefix": {"app/": "read", "new/": "write"}}')
+    assert [(one.accessor, one.change, one.right) for one in told] == [
+        ("t", "loses", "key:write app/*"),
+        ("t", "gains", "key:read app/secret/*"),
+        ("t", "gains", "key:read new/*"),
+        ("t", "gains", "key:write new/*"),
+        ("t", "loses", "operator:read"),
+    ]
+    assert list(losses(found(TOKEN), "other", "{}")) == []
+    told = losses(found(TOKEN), "etcd", '{"key_range": {"x/\\u0000x/5": "read"}}')
+    assert [(one.change, one.right) for one in told] == [("loses", "key:read x/5")]

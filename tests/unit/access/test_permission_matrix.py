@@ -1,0 +1,94 @@
+"""Every endpoint and every native request lets through whom the table says, and nobody without an entry."""
+
+from contextlib import suppress
+from typing import get_args
+
+import pytest
+
+from coordd.messages.client import InfoRequest
+from coordd.messages.local import LocalBody
+from coordd_agent.etcd.audit import READING
+from coordd_agent.etcd.connection.server import METHODS
+from coordd_agent.etcd.errors import EtcdError
+from tests.unit.access import etcd_api, permission_matrix
+from tests.unit.agent.consul.served import Got
+
+
+@pytest.mark.timeout(900)  # thousands of requests
+@pytest.mark.asyncio
+async def test_who_may_do_what_is_as_the_page_says() -> None:
+    """A difference is a right that somebody has won or lost. If that was meant: python -m tests.unit.access.permission_matrix"""
+    now, then = await permission_matrix.page(), permission_matrix.PAGE.read_text(encoding="utf-8")
+    assert permission_matrix.rights(now) ^ permission_matrix.rights(then) == set()
+    assert now == then
+
+
+def test_every_request_that_an_agent_answers_itself_is_asked() -> None:
+    assert {type(one) for one in permission_matrix.OF_AGENT} == {*get_args(LocalBody), InfoRequest}
+
+
+@pytest.mark.asyncio
+async def test_without_a_right_nothing_changes() -> None:
+    """Whoever is told no has changed nothing either."""
+    made = await permission_matrix.served()
+    before = made.cluster.world.content(), made.agent.registry.registered
+    for endpoint in permission_matrix.ENDPOINTS:
+        if endpoint.method != "GET" and (endpoint.method, endpoint.path) not in permission_matrix.NOT_TRIED:
+            body = permission_matrix.BODIES.get((endpoint.method, endpoint.path), b"")
+            await made.ask(endpoint.method, permission_matrix.target(endpoint), body)
+            assert (made.cluster.world.content(), made.agent.registry.registered) == before, endpoint.path
+    assert not made.agent.told.told
+
+
+UNLIKE = {
+    "n1": "n7",
+    "web": "wob",
+    "other/a": "other/b",
+    permission_matrix.QUERY: permission_matrix.QUERY.replace("4", "7"),
+    permission_matrix.SESSION: permission_matrix.SESSION.replace("5", "7"),
+}
+"""What exists, and what doesn't, but is as long."""
+KNOWN_BY_NAME = ("/v1/query/{id}/execute", "/v1/query/{id}/explain")
+"""Whoever knows a prepared query's name may execute it, as at Consul."""
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("name", ["none", "operator", "service web", "keys other/"])
+async def test_what_is_hidden_is_answered_as_what_does_not_exist(name: str) -> None:
+    """Status, headers and body, for each endpoint that shows one thing. Indexes are the servers': see `filtered_index.py`."""
+    made = await permission_matrix.served()
+    headers = {"X-Consul-Token": name} if permission_matrix.TOKENS[name] is not None else {}
+    compared = 0
+    for endpoint in permission_matrix.ENDPOINTS:
+        there = permission_matrix.target(endpoint)
+        found = [one for one in UNLIKE if there.endswith(f"/{one}")]
+        tried = endpoint.method == "GET" and (endpoint.method, endpoint.path) not in permission_matrix.NOT_TRIED
+        if not found or not tried or endpoint.path in KNOWN_BY_NAME:
+            continue
+        whole = await made.ask("GET", there, headers={"X-Consul-Token": "management"})
+        shown = await made.ask("GET", there, headers=headers)
+        if shown.body == whole.body:
+            continue  # it may see that
+        other = await made.ask("GET", there.removesuffix(found[0]) + UNLIKE[found[0]], headers=headers)
+        told = [_told(shown, found[0]), _told(other, UNLIKE[found[0]])]
+        assert told[0] == told[1], there
+        compared += 1
+    assert compared >= 4
+
+
+def _told(answer: Got, name: str) -> str:
+    headers = {name: value for name, value in answer.headers.items() if name != "x-consul-index"}
+    return repr((answer.status, headers, answer.body)).replace(name, "")
+
+
+@pytest.mark.asyncio
+async def test_without_a_token_nothing_changes_through_etcds_api() -> None:
+    etcd = await etcd_api.served(permission_matrix._tokens)
+    before = etcd.state.world.content()
+    for method in METHODS:
+        if method.name not in READING:
+            with suppress(EtcdError):
+                await etcd.call(
+                    method.name.partition("/")[2], **etcd_api.REQUESTS.get(method.name.partition("/")[2], {})
+                )
+            assert etcd.state.world.content() == before, method.name

@@ -1,0 +1,170 @@
+"""A new agent gets a token of its own by a join token, keeps it, and needs the join token no more."""
+
+import concurrent.futures
+import hashlib
+import http.client
+import json
+import shutil
+import subprocess
+import sys
+import time
+from hashlib import sha256
+from pathlib import Path
+
+from coordd.access.builtin import JOIN
+from coordd.access.host_proofs import mark_of, proofs_of_host
+from coordd.client import Client
+from coordd.errors import CoorddError, DeniedError
+from coordd.messages import levels
+from coordd.messages.acl import AclSetToken
+from coordd.messages.client import View
+from coordd.messages.command import AclDeleteToken, AclPutPolicy, AclPutToken, ServiceDefinition
+from coordd.messages.local import RegisterService
+from coordd.messages.query import KvGet, KvList, ListNodes
+from tests.support.ports import own_ports
+from tests.unit.agent.test_cluster import Server, an_agent, bootstrap, server
+from tests.unit.agent.test_main import HOST, wait_for
+
+__all__ = ["server"]
+
+
+def nodes(client: Client) -> set[str]:
+    found = client.read(ListNodes()).value
+    return {one.node for one in found.nodes}
+
+
+def test_a_join_token_sets_up_one_agent(tmp_path: Path, server: Server) -> None:
+    join, management = tmp_path / "join", tmp_path / "management"
+    line = f'join_token_file = "{join}"'
+    first, second = an_agent(tmp_path, "h1", server, line), an_agent(tmp_path, "h2", server, line)
+    with server.running():
+        root = bootstrap(server)
+        management.touch(0o600)
+        management.write_text(root)
+        option = ["--server", f"{HOST}:{server.client_port}@{server.public_key}", "--token-file", str(management)]
+        command = [sys.executable, "-m", "coordd_cli.main", *option]
+        subprocess.run([*command, "acl", "join-token", "--out", str(join)], check=True, timeout=60)
+        with Client([(f"{HOST}:{server.client_port}", server.public_key)], token=root, timeout=60) as client:
+            with first.running():
+                first.ask(RegisterService(ServiceDefinition("web", "web", port=80), ()))
+                wait_for(lambda: first.figures()["unsynced"] == 0 and "h1" in nodes(client))
+                assert not [one for one in first.lines() if "denied" in str(one["event"])]
+            with second.running():
+                wait_for(lambda: any("no token yet" in str(one["event"]) for one in second.lines()))
+                assert "h2" not in nodes(client)
+            join.unlink()
+            with first.running():
+                first.ask(RegisterService(ServiceDefinition("late", "late", port=81), ()))
+                wait_for(lambda: first.figures()["unsynced"] == 0)
+    kept = tmp_path / "h1" / "data" / "token"
+    assert kept.stat().st_mode & 0o77 == 0
+    assert kept.read_text().strip() not in json.dumps(first.lines())
+
+
+def test_an_agent_that_has_lost_its_folder_gets_in_again_and_says_why_it_waits(tmp_path: Path, server: Server) -> None:
+    join = tmp_path / "join"
+    agent = an_agent(tmp_path, "h1", server, f'join_token_file = "{join}"')
+    with server.running():
+        root = bootstrap(server)
+        seeds = [(f"{HOST}:{server.client_port}", server.public_key)]
+        with Client(seeds, token=root, timeout=60) as client:
+            client.write(AclSetToken("join", sha256(b"secret-of-join").digest(), method=JOIN))
+            join.touch(0o600)
+            join.write_text("secret-of-join")
+            with agent.running():
+                wait_for(lambda: "h1" in nodes(client))
+                wait_for(lambda: agent.figures()["unsynced"] == 0)
+            shutil.rmtree(tmp_path / "h1" / "data")
+            with agent.running():
+                wait_for(lambda: "just ended" in str(agent.figures()["problem"]))
+                wait_for(lambda: (agent.figures()["token"], agent.figures()["unsynced"]) == ("valid", 0))
+                assert agent.figures()["problem"] == ""
+
+
+def test_an_agent_that_was_there_before_access_control_gets_a_token(tmp_path: Path, server: Server) -> None:
+    join = tmp_path / "join"
+    agent = an_agent(tmp_path, "h1", server)
+    address = f"{HOST}:{server.client_port}"
+    with server.running():
+        with Client([(address, server.public_key)], timeout=60) as client:  # below level 9 nobody proves himself
+            wait_for(lambda: client.info(address).figures["feature_level"] == levels.SUPPORTED)
+        with agent.running():
+            wait_for(lambda: agent.figures()["unsynced"] == 0)
+            root = bootstrap(server)
+        with Client([(f"{HOST}:{server.client_port}", server.public_key)], token=root, timeout=60) as client:
+            client.write(AclSetToken("join", sha256(b"secret-of-join").digest(), method=JOIN))
+        join.touch(0o600)
+        join.write_text("secret-of-join")
+        agent.config.write_text(f'join_token_file = "{join}"\n{agent.config.read_text()}')
+        with agent.running():
+            wait_for(lambda: (agent.figures()["token"], agent.figures()["unsynced"]) == ("valid", 0))
+
+
+def test_a_host_proves_itself_by_what_others_cannot_guess(tmp_path: Path) -> None:
+    machine, empty = tmp_path / "machine-id", tmp_path / "empty"
+    machine.write_text("3d1219c7c4c5404aaa1f6d2a48adfda4\n")
+    empty.write_text("uninitialized\n")
+    (proof,) = proofs_of_host((machine, empty, tmp_path / "missing"))
+    assert "3d1219" not in proof
+    assert mark_of(proof) != proof
+    machine.write_text("0" * 32)
+    assert proofs_of_host((machine,)) == ()
+
+
+# --- a token that is deleted can do nothing more, wherever it is connected, and what it waits for ends ---
+
+
+__all__ = ["server"]
+
+SECRET = "the-secret-that-goes"
+RULES = '{"key_prefix": {"": "write"}, "service_prefix": {"": "write"}, "node_prefix": {"": "read"}}'
+KEPT_FOR_AN_HOUR = "import coordd_agent.access.authorizers as authorizers; authorizers.KEPT_S = 3600.0"
+"""What the agent knows of a token does not grow old during the test: only being told ends it."""
+
+
+def get(port: int, path: str, method: str = "GET") -> int:
+    connection = http.client.HTTPConnection(HOST, port, timeout=60)
+    try:
+        connection.request(method, path, headers={"X-Consul-Token": SECRET})
+        return connection.getresponse().status
+    finally:
+        connection.close()
+
+
+def test_a_revoked_token_ends_everywhere_as_soon_as_it_is_told(tmp_path: Path, server: Server) -> None:
+    port = own_ports(1)[0]
+    agent = an_agent(tmp_path, "h1", server)
+    agent.first = KEPT_FOR_AN_HOUR
+    agent.config.write_text(agent.config.read_text().replace('address = ""', f'address = "{HOST}:{port}"'))
+    direct = [(f"{HOST}:{server.client_port}", server.public_key)]
+    with server.running(), agent.running(), concurrent.futures.ThreadPoolExecutor() as pool:
+        root = bootstrap(server)
+        with (
+            Client(direct, token=root, timeout=60) as management,
+            Client(direct, token=SECRET, timeout=60) as own,
+            Client(agent=f"ipc://{agent.socket}", token=SECRET, timeout=60) as through_agent,
+        ):
+            management.write(AclPutPolicy("most", RULES))
+            management.write(AclPutToken("goes", hashlib.sha256(SECRET.encode()).digest(), ("most",)))
+            own.kv_put("a", b"1")
+            wait_for(lambda: get(port, "/v1/agent/services") == 200)
+            wait_for(lambda: get(port, "/v1/kv/a") == 200)
+            seen: list[View | CoorddError] = []
+            subscribed = own.subscribe(KvList(""), seen.append)
+            wait_for(lambda: bool(seen))
+            index = own.read(KvGet("a")).index
+            waiting = pool.submit(get, port, f"/v1/kv/a?index={index}&wait=10m")
+            time.sleep(0.2)  # the read waits; if it did not yet, it would be refused at once
+
+            management.write(AclDeleteToken("goes"))
+            wait_for(lambda: get(port, "/v1/agent/services") == 403)
+            wait_for(lambda: get(port, "/v1/kv/a") == 403)
+            wait_for(lambda: isinstance(seen[-1], DeniedError))
+            for client in (own, through_agent):
+                try:
+                    client.kv_put("a", b"2")
+                except DeniedError:
+                    continue
+                raise AssertionError("a deleted token wrote")
+            assert waiting.result(60) == 403
+            subscribed.end()

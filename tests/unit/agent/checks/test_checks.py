@@ -1,0 +1,316 @@
+"""When checks run, and when their results count."""
+
+import asyncio
+import inspect
+import os
+import random
+from collections.abc import Coroutine
+from typing import get_args
+
+import msgspec
+import pytest
+
+from coordd.messages.check import CheckSpec
+from coordd.messages.command import CheckDefinition, CheckStatus, ServiceDefinition
+from coordd.messages.query import Catalog, CatalogEntry, CheckInfo, NodeCatalog, NodeInfo, ServiceInfo
+from coordd.services.check_kinds import SCRIPTS_OFF
+from coordd_agent.checks.schedule import (
+    FIRST_RESULT_S,
+    MAX_OUTPUT_BYTES,
+    Outcome,
+    Thresholds,
+    TtlTimer,
+    run_check,
+    shorten,
+)
+from coordd_agent.services.registrations import (
+    FileContent,
+    LocalCheck,
+    ServiceWithChecks,
+    add_check,
+    apply_files,
+    deregister,
+    set_maintenance,
+)
+from coordd_agent.services.registry import Registry
+from coordd_agent.services.runner import CheckRunner
+from coordd_agent.settings import CheckSettings
+from tests.unit.agent.fakes import FakeCluster, eventually, put_service, running
+from tests.unit.agent.listening import answering, listening
+from tests.unit.agent.skipped_time import run_without_waiting
+
+Reports = list[tuple[str, CheckStatus, str]]
+
+
+def test_thresholds_against_counting_by_hand() -> None:
+    seed = int.from_bytes(os.urandom(4), "big")
+    rng = random.Random(seed)
+    statuses: list[CheckStatus] = ["passing", "warning", "critical"]
+    for _ in range(500):
+        needs = {True: rng.randrange(4), False: rng.randrange(4)}
+        spec = CheckSpec(tcp="x:1", success_before_passing=needs[True], failures_before_critical=needs[False])
+        thresholds = Thresholds(spec, "critical")
+        status: CheckStatus = "critical"
+        results: list[CheckStatus] = []
+        for _ in range(20):
+            results.append(rng.choice(statuses))
+            kind = results[-1] != "critical"
+            in_a_row = 0
+            for one in reversed(results):
+                if (one != "critical") != kind:
+                    break
+                in_a_row += 1
+            if in_a_row >= needs[kind]:
+                status = results[-1]
+            assert thresholds.judge(results[-1]) == status, f"seed {seed}"
+
+
+def test_failures_warn_before_they_are_critical() -> None:
+    thresholds = Thresholds(CheckSpec(tcp="x:1", failures_before_warning=2, failures_before_critical=4), "passing")
+    results: list[CheckStatus] = ["critical", "critical", "critical", "critical", "critical", "passing", "critical"]
+    seen = [thresholds.judge(one) for one in results]
+    assert seen == ["passing", "warning", "warning", "critical", "critical", "passing", "passing"]
+
+
+def test_a_failure_makes_nothing_better() -> None:
+    spec = CheckSpec(tcp="x:1", success_before_passing=2, failures_before_warning=1, failures_before_critical=3)
+    thresholds = Thresholds(spec, "critical")
+    assert [thresholds.judge(one) for one in ("passing", "critical")] == ["critical", "critical"]
+
+
+def begin_of_runs(count: int, status: CheckStatus, *, soon: bool, within_s: float) -> list[float]:
+    """When so many checks of one run an hour have run within this time."""
+    begun: list[float] = []
+    spec = CheckSpec(tcp="x:1", interval_ms=3_600_000)
+
+    async def note() -> Outcome:
+        begun.append(asyncio.get_running_loop().time())
+        return Outcome("passing", "")
+
+    async def play() -> None:
+        async with running() as group:
+            for _ in range(count):
+                group.create_task(run_check("c", spec, status, note, lambda *one: None, soon=soon))
+            await asyncio.sleep(within_s)
+
+    run_without_waiting(play())
+    return begun
+
+
+def test_without_a_result_a_check_runs_soon_but_not_all_at_once() -> None:
+    begun = begin_of_runs(200, "critical", soon=True, within_s=FIRST_RESULT_S + 0.1)
+    assert len(begun) >= 200
+    assert max(sum(begin <= one < begin + 0.1 for one in begun) for begin in begun) < 40
+
+
+def test_a_known_result_stands_until_the_next_run() -> None:
+    assert len(begin_of_runs(50, "passing", soon=False, within_s=0.2)) <= 1
+
+
+async def test_one_run_at_a_time_and_a_timeout_is_critical() -> None:
+    reports: Reports = []
+    at_once = most = 0
+
+    async def slow() -> Outcome:
+        nonlocal at_once, most
+        at_once += 1
+        most = max(most, at_once)
+        try:
+            await asyncio.sleep(10)
+        finally:
+            at_once -= 1
+        raise AssertionError("not reached")
+
+    spec = CheckSpec(tcp="x:1", interval_ms=10, timeout_ms=40)
+    async with running(run_check("c", spec, "passing", slow, lambda *one: reports.append(one))):
+        await eventually(lambda: len(reports) >= 3)
+    assert most == 1
+    assert reports[0] == ("c", "critical", "no answer within 40 ms")
+
+
+async def test_what_a_probe_raises_is_critical() -> None:
+    reports: Reports = []
+
+    async def broken() -> Outcome:
+        raise OSError("no route")
+
+    async with running() as group:
+        report = lambda *one: reports.append(one)  # noqa: E731
+        group.create_task(run_check("c", CheckSpec(tcp="x:1", interval_ms=100), "passing", broken, report))
+        await eventually(lambda: bool(reports))
+    assert reports[0] == ("c", "critical", "no route")
+
+
+def test_output_is_cut_between_characters() -> None:
+    text = "é" * MAX_OUTPUT_BYTES
+    assert len(shorten(text).encode()) == MAX_OUTPUT_BYTES
+    assert shorten("x" + text).encode().decode() == "x" + "é" * ((MAX_OUTPUT_BYTES - 1) // 2)
+
+
+def test_ttl_runs_out_unless_renewed_and_comes_back() -> None:
+    reports: Reports = []
+    timer = TtlTimer("c", CheckSpec(ttl_ms=300), lambda *one: reports.append(one), None, lambda: "fine")
+
+    async def play() -> None:
+        async with running(timer.run()):
+            for _ in range(12):
+                timer.renew()
+                await asyncio.sleep(0.05)
+            assert not reports
+            await eventually(lambda: len(reports) == 1)
+            timer.renew()
+            await eventually(lambda: len(reports) == 2)
+
+    run_without_waiting(play())
+    assert reports[0] == ("c", "critical", "TTL expired (last output before timeout follows): fine")
+
+
+# --- which checks run, and which of them soon ---
+
+
+WEB = ServiceDefinition("web", "web")
+
+
+@pytest.mark.parametrize(
+    ("setting", "status_in_file", "status_by_request"),
+    [("off", "critical", "critical"), ("files", "passing", "critical"), ("all", "passing", "passing")],
+)
+async def test_scripts_run_only_where_the_setting_allows(
+    setting: str, status_in_file: str, status_by_request: str
+) -> None:
+    registry = Registry()
+    spec = CheckSpec(id="own", script=("true",), interval_ms=100)
+    put_service(registry, WEB, [spec])
+    db = ServiceWithChecks(ServiceDefinition("db", "db"), (CheckSpec(script=("true",), interval_ms=100),))
+    file = FileContent("x.toml", (db,), (LocalCheck(CheckSpec(id="of-host", script=("true",), interval_ms=100)),))
+    registry.adopt(apply_files(registry.registered, [file])[0])
+    async with running() as group:
+        CheckRunner(registry, CheckSettings(scripts=setting), group.create_task, FakeCluster(), "h1").follow(0.0)
+        await eventually(lambda: all(one.known for one in registry.checks.values()))
+    found = registry.checks
+    assert (found["service:db"].status, found["own"].status) == (status_in_file, status_by_request)
+    assert (found["own"].output == SCRIPTS_OFF) == (status_by_request == "critical")
+    # A check of the host that is not run must not take all its services out of DNS.
+    assert found["of-host"].status == "passing"
+    assert (found["of-host"].output == SCRIPTS_OFF) == (setting == "off")
+
+
+async def test_a_changed_check_runs_soon() -> None:
+    registry = Registry()
+    async with listening(answering("200 OK")) as port, running() as group:
+        hourly = CheckSpec(tcp=f"127.0.0.1:{port}", interval_ms=3_600_000)
+        put_service(registry, WEB, [hourly])
+        registry.report("service:web", "critical", "known")
+        runner = CheckRunner(registry, CheckSettings(), group.create_task, FakeCluster(), "h1")
+        runner.follow(0.0)
+        await asyncio.sleep(0)
+        put_service(registry, WEB, [CheckSpec(http=f"http://127.0.0.1:{port}/", interval_ms=3_600_000)])
+        assert registry.checks["service:web"].output == "known"
+        runner.follow(0.0)
+        await eventually(lambda: registry.checks["service:web"].status == "passing")
+
+
+async def test_a_check_that_was_registered_as_passing_runs_in_its_turn() -> None:
+    registry = Registry()
+    async with running() as group:
+        started: list[bool] = []
+
+        def start(work: Coroutine[None, None, None]) -> "asyncio.Task[None]":
+            started.append(inspect.getcoroutinelocals(work)["soon"])
+            return group.create_task(work)
+
+        runner = CheckRunner(registry, CheckSettings(), start, FakeCluster(), "h1")
+        for status in get_args(CheckStatus):
+            spec = CheckSpec(id=status, tcp="127.0.0.1:1", interval_ms=3_600_000, status=status)
+            put_service(registry, ServiceDefinition(status, status), [spec])
+            runner.follow(0.0)
+    assert dict(zip(get_args(CheckStatus), started, strict=True)) == {
+        "passing": False,
+        "warning": False,
+        "critical": True,
+    }
+
+
+@pytest.mark.parametrize("status", get_args(CheckStatus))
+async def test_a_check_with_a_saved_result_runs_soon_after_the_agents_start(status: CheckStatus) -> None:
+    before = Registry()
+    spec = CheckSpec(tcp="127.0.0.1:1", interval_ms=3_600_000)
+    put_service(before, WEB, [spec])
+    before.report("service:web", status, "before the reboot")
+    registry = Registry()
+    registry.restore_results(before.saved_results(), 0.0)
+    put_service(registry, WEB, [spec])
+    assert registry.checks["service:web"].status == status
+    started: list[bool] = []
+    async with running() as group:
+
+        def start(work: Coroutine[None, None, None]) -> "asyncio.Task[None]":
+            started.append(inspect.getcoroutinelocals(work)["soon"])
+            return group.create_task(work)
+
+        CheckRunner(registry, CheckSettings(), start, FakeCluster(), "h1").follow(0.0)
+    assert started == [True]
+
+
+# --- alias ------------------------------------------------------------------------------------------------------------
+
+
+def alias(registry: Registry, check_id: str = "service:web") -> tuple[str, str]:
+    state = registry.checks[check_id]
+    return state.status, state.output
+
+
+async def test_an_alias_follows_the_worst_check_of_its_target() -> None:
+    runner: CheckRunner | None = None
+    registry = Registry(lambda checks: runner.checks_changed() if runner else None)
+    ttl = CheckSpec(ttl_ms=60_000)
+    put_service(registry, ServiceDefinition("db", "db"), [CheckSpec(id="src", name="src", ttl_ms=60_000), ttl])
+    put_service(registry, WEB, [CheckSpec(alias="db")])
+    registry.adopt(add_check(registry.registered, CheckSpec(id="self", name="self", alias_node="H1")))
+    async with running() as group:
+        runner = CheckRunner(registry, CheckSettings(), group.create_task, FakeCluster(), "h1")
+        runner.follow(0.0)
+        # A check of the host that counted itself would never leave critical.
+        await eventually(lambda: alias(registry, "self") == ("passing", "No checks found."))
+        registry.report("service:db:2", "passing", "")
+        registry.report("src", "warning", "hm")
+        await eventually(lambda: alias(registry) == ("warning", 'Aliased check "src" failing: hm'))
+        registry.report("src", "critical", "down")
+        await eventually(lambda: alias(registry) == ("critical", 'Aliased check "src" failing: down'))
+        registry.report("src", "passing", "")
+        await eventually(lambda: alias(registry) == ("passing", "All checks passing."))
+        registry.adopt(set_maintenance(registry.registered, "db", "cleaning"))
+        await eventually(lambda: alias(registry) == ("critical", 'Aliased check "Maintenance Mode" failing: '))
+        registry.adopt(deregister(registry.registered, "db"))
+        await eventually(lambda: alias(registry) == ("critical", "Service db could not be found on this node"))
+
+
+async def test_an_alias_of_another_node_follows_the_catalog() -> None:
+    registry, cluster = Registry(), FakeCluster()
+    node = NodeInfo("h2", "10.0.0.2", "", {}, {}, 1, 1)
+    service = ServiceInfo("h2", ServiceDefinition("db", "db"), 1, 1)
+
+    def catalog(*checks: CheckDefinition) -> Catalog:
+        return Catalog((CatalogEntry(node, (service,), tuple(CheckInfo("h2", one, "", (), 1, 1) for one in checks)),))
+
+    alive = CheckDefinition("serfHealth", "Serf Health Status", "passing")
+    other = CheckDefinition("c", "other", "critical", "other")
+    own = CheckDefinition("d", "own", "warning", "db", "slow")
+    put_service(
+        registry,
+        WEB,
+        [CheckSpec(alias="db", alias_node="h2"), CheckSpec(alias_node="h2"), CheckSpec(alias="no", alias_node="h2")],
+    )
+    cluster.values[NodeCatalog("h2")] = catalog(alive, other, own)
+    async with running() as group:
+        CheckRunner(registry, CheckSettings(), group.create_task, cluster, "h1").follow(0.0)
+        await eventually(lambda: alias(registry) == ("warning", 'Aliased check "own" failing: slow'))
+        await eventually(lambda: alias(registry, "service:web:2") == ("passing", "All checks passing."))
+        await eventually(lambda: alias(registry, "service:web:3")[1] == "Service no could not be found on node h2")
+        dead = msgspec.structs.replace(alive, status="critical", output="Agent not live or unreachable")
+        cluster.push(NodeCatalog("h2"), catalog(dead, own))
+        for check_id in ("service:web", "service:web:2"):
+            text = 'Aliased check "Serf Health Status" failing: Agent not live or unreachable'
+            await eventually(lambda check_id=check_id, text=text: alias(registry, check_id) == ("critical", text))
+        cluster.push(NodeCatalog("h2"), Catalog(()))
+        await eventually(lambda: alias(registry, "service:web:2") == ("critical", "There is no node h2"))

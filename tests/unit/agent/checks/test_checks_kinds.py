@@ -1,0 +1,356 @@
+"""Each further kind of check against the real thing on this host."""
+
+import asyncio
+import contextlib
+import os
+import shutil
+import socket
+import ssl
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import psutil
+import pytest
+from hpack import Encoder
+from hyperframe.frame import DataFrame, Frame, GoAwayFrame, HeadersFrame, PingFrame, SettingsFrame
+
+from coordd.messages.check import CheckSpec
+from coordd.processes.children import wait_for
+from coordd.services.check_kinds import KINDS, limits_of
+from coordd_agent.checks.host import disk, judge, listener, load, memory, process
+from coordd_agent.checks.http2 import grpc, h2ping
+from coordd_agent.checks.network import Network, udp
+from coordd_agent.checks.programs import script, systemd
+from coordd_agent.services.runner import Probe, probe_of
+from tests.support.ports import own_ports
+from tests.unit.agent.fakes import eventually
+from tests.unit.agent.listening import Handler, answering, listening, refusing
+
+NETWORK = Network(allow_link_local=False)
+
+
+def test_each_kind_has_its_function() -> None:
+    assert all(callable(probe_of(kind)) for kind in KINDS if kind.repeated)
+
+
+# --- UDP --------------------------------------------------------------------------------------------------------------
+
+
+class Echo(asyncio.DatagramProtocol):
+    def __init__(self) -> None:
+        self.heard: list[bytes] = []
+        self.transport: asyncio.DatagramTransport
+
+    def connection_made(self, transport: Any) -> None:
+        self.transport = transport
+
+    def datagram_received(self, data: bytes, addr: Any) -> None:
+        self.heard.append(data)
+        self.transport.sendto(data, addr)
+
+
+async def test_udp_passes_if_there_is_an_answer() -> None:
+    transport, echo = await asyncio.get_running_loop().create_datagram_endpoint(Echo, ("127.0.0.1", 0))
+    port = transport.get_extra_info("sockname")[1]
+    assert await udp(CheckSpec(udp=f"127.0.0.1:{port}", body="ping"), NETWORK) == (
+        "passing",
+        f"UDP connect 127.0.0.1:{port}: Success",
+    )
+    assert echo.heard == [b"ping"]
+    transport.close()
+
+
+async def test_udp_passes_in_silence_and_is_critical_when_refused() -> None:
+    with socket.socket(type=socket.SOCK_DGRAM) as silent:
+        silent.bind(("127.0.0.1", 0))
+        spec = CheckSpec(udp=f"127.0.0.1:{silent.getsockname()[1]}", timeout_ms=600_000)
+        async with asyncio.timeout(60):
+            assert (await udp(spec, NETWORK)).status == "passing"
+    refused = r"127\.0\.0\.1:\d+: connection refused"
+    with refusing(kind=socket.SOCK_DGRAM) as port, pytest.raises(ConnectionRefusedError, match=refused):
+        await udp(CheckSpec(udp=f"127.0.0.1:{port}"), NETWORK)
+
+
+# --- gRPC and HTTP/2 --------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("service", "status", "output"),
+    [
+        ("", "passing", "success"),
+        ("/well", "passing", "success"),
+        ("/" + "n" * 300, "passing", "success"),
+        ("/ill", "critical", "NOT_SERVING"),
+        ("/absent", "critical", "rpc error: code = NotFound desc = "),
+    ],
+)
+async def test_grpc_health(health_server: str, service: str, status: str, output: str) -> None:
+    target = health_server + service
+    assert await grpc(CheckSpec(grpc=target), NETWORK) == (status, f"gRPC check {target}: {output}")
+
+
+async def test_http2_ping(health_server: str) -> None:
+    assert await h2ping(CheckSpec(h2ping=health_server), NETWORK) == ("passing", "HTTP2 ping was successful")
+
+
+@pytest.mark.parametrize("kind", [grpc, h2ping])
+async def test_a_server_of_http_1_speaks_neither(kind: Probe) -> None:
+    async with listening(answering("400 Bad Request")) as port:
+        target = f"127.0.0.1:{port}"
+        with pytest.raises(Exception, match=r"(?i)frame|preamble|closed"):
+            await kind(CheckSpec(grpc=target, h2ping=target), NETWORK)
+
+
+def leaving(last: int, *answer: Frame, pause: float = 0.0) -> Handler:
+    """A server that announces its end, `last`: the newest call that it still answers, and then sends these frames."""
+
+    async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")
+        writer.write(SettingsFrame(0).serialize() + GoAwayFrame(0, last, additional_data=b"max_age").serialize())
+        await asyncio.sleep(pause)
+        writer.write(b"".join(one.serialize() for one in answer))
+        await writer.drain()
+
+    return handle
+
+
+def served() -> tuple[Frame, ...]:
+    """SERVING on the first call."""
+    encoder = Encoder()
+    headers = encoder.encode([(":status", "200"), ("content-type", "application/grpc")])
+    trailers = encoder.encode([("grpc-status", "0")])
+    return (
+        HeadersFrame(1, headers, flags=["END_HEADERS"]),
+        DataFrame(1, b"\0\0\0\0\2\x08\x01"),
+        HeadersFrame(1, trailers, flags=["END_HEADERS", "END_STREAM"]),
+    )
+
+
+@pytest.mark.parametrize("pause", [0.0, 0.05])
+@pytest.mark.parametrize("last", [1, (1 << 31) - 1])
+async def test_the_answer_of_a_server_that_ends_its_connection_counts(pause: float, last: int) -> None:
+    async with listening(leaving(last, *served(), pause=pause)) as port:
+        outcome = await grpc(CheckSpec(grpc=f"127.0.0.1:{port}"), NETWORK)
+    assert outcome.status == "passing"
+    async with listening(leaving(0, PingFrame(0, b"checking", flags=["ACK"]), pause=pause)) as port:
+        assert (await h2ping(CheckSpec(h2ping=f"127.0.0.1:{port}"), NETWORK)).status == "passing"
+
+
+async def test_a_server_that_ends_its_connection_without_an_answer() -> None:
+    for last, answer in ((0, served()), (1, ())):
+        async with listening(leaving(last, *answer)) as port:
+            with pytest.raises(ConnectionError, match="the server ended the connection: error 0"):
+                await grpc(CheckSpec(grpc=f"127.0.0.1:{port}"), NETWORK)
+
+
+NGINX = """
+daemon off; master_process off; pid {folder}/pid; error_log stderr;
+events {{}}
+http {{
+  access_log off;
+  server {{ listen 127.0.0.1:{port} ssl http2; ssl_certificate {cert}; ssl_certificate_key {key}; }}
+}}
+"""
+
+
+@pytest.fixture
+def nginx(tmp_path: Path, certificate: Path) -> Iterator[str]:
+    """Serves HTTP/2 with TLS; returns its address."""
+    (port,) = own_ports(1)
+    config = tmp_path / "nginx.conf"
+    files = {"cert": certificate, "key": certificate.with_name("key.pem")}
+    config.write_text(NGINX.format(folder=tmp_path, port=port, **files))
+    server = subprocess.Popen(["nginx", "-c", str(config), "-p", str(tmp_path)], stderr=subprocess.DEVNULL)
+    yield f"127.0.0.1:{port}"
+    server.terminate()
+    server.wait()
+
+
+@pytest.mark.needs("nginx")
+async def test_http2_ping_of_nginx_with_tls(nginx: str) -> None:
+    async with asyncio.timeout(60):
+        while True:
+            with contextlib.suppress(ConnectionRefusedError):
+                spec = CheckSpec(h2ping=nginx, tls=True, tls_skip_verify=True)
+                assert (await h2ping(spec, NETWORK)).status == "passing"
+                break
+            await asyncio.sleep(0.02)
+    with pytest.raises(ssl.SSLCertVerificationError):
+        await h2ping(CheckSpec(h2ping=nginx, tls=True), NETWORK)
+
+
+# --- programs ---------------------------------------------------------------------------------------------------------
+
+
+def shell(command: str) -> CheckSpec:
+    return CheckSpec(script=("sh", "-c", command))
+
+
+@pytest.mark.parametrize(
+    ("command", "status", "output"),
+    [
+        ("echo well", "passing", "well\n"),
+        ("echo so-so >&2; exit 1", "warning", "so-so\n"),
+        ("exit 2", "critical", "exit code 2"),
+        ("kill -9 $$", "critical", "ended by signal 9"),
+        ("seq 100000", "passing", "\n99999\n100000\n"),
+        ("yes", "critical", "y\n"),
+    ],
+)
+async def test_the_exit_code_of_a_script_decides(command: str, status: str, output: str) -> None:
+    outcome = await script(shell(command), NETWORK)
+    assert outcome.status == status
+    assert outcome.output.endswith(output)
+    assert len(outcome.output) < 5000
+    assert outcome.output.startswith("Captured 4096 of ") == (command in ("yes", "seq 100000"))
+
+
+def has_ended(process: int) -> bool:
+    try:
+        return psutil.Process(process).status() == psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return True
+
+
+async def test_a_script_that_is_ended_while_it_starts_leaves_nothing_behind(tmp_path: Path) -> None:
+    path = tmp_path / "pid"
+    known = set(psutil.Process().children())
+    probe = asyncio.create_task(
+        script(shell(f"sleep 1000 & echo $! > {path}.new; mv {path}.new {path}; wait"), NETWORK)
+    )
+    while set(psutil.Process().children()) <= known:  # noqa: ASYNC110  one turn of the loop at a time
+        await asyncio.sleep(0)
+    wait_for("the script", path.exists, 60)  # and the loop stands still meanwhile
+    probe.cancel()
+    with contextlib.suppress(asyncio.CancelledError):
+        await probe
+    child = int(path.read_text())
+    await eventually(lambda: has_ended(child))
+
+
+@pytest.mark.parametrize("end", ["exit 0", "wait"])
+async def test_nothing_that_a_script_started_stays_behind(end: str, tmp_path: Path) -> None:
+    """Whether it ends by itself or takes too long."""
+    path = tmp_path / "pid"
+    command = f"sleep 1000 & echo $! > {path}.new; mv {path}.new {path}; {end}"
+    probe = asyncio.create_task(script(shell(command), NETWORK))
+    await eventually(path.exists)
+    if end == "wait":
+        probe.cancel()
+        with contextlib.suppress(asyncio.CancelledError):
+            await probe
+    else:
+        assert (await probe).status == "passing"
+    child = int(path.read_text())
+    await eventually(lambda: has_ended(child))
+
+
+async def test_a_program_that_is_not_there() -> None:
+    with pytest.raises(FileNotFoundError):
+        await script(CheckSpec(script=("/no/such/program",)), NETWORK)
+
+
+@pytest.mark.parametrize(
+    ("inspected", "code", "status"),
+    [("echo true", 1, "warning"), ("echo false", 1, "critical"), ("exit 1", 1, "critical"), ("exit 1", 0, "passing")],
+)
+async def test_a_container_that_does_not_run_is_critical(
+    inspected: str, code: int, status: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """`docker exec` ends with 1 also where there is no such container, and a check that ends so warns."""
+    docker = tmp_path / "docker"
+    docker.write_text(f'#!/bin/sh\n[ "$1" = exec ] && exit {code}\n{inspected}\n')
+    docker.chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    assert (await script(CheckSpec(script=("docker", "exec", "c1", "true")), NETWORK)).status == status
+
+
+FAKE_SYSTEMCTL = """#!/bin/sh
+[ "$1 $2 $3" = "show --property=LoadState,ActiveState,SubState --" ] || exit 9
+case "$4" in
+  nobus) echo "System has not been booted with systemd"; exit 1 ;;
+  absent) echo LoadState=not-found; echo ActiveState=inactive; echo SubState=dead ;;
+  *) echo LoadState=loaded; echo "ActiveState=$4"; echo SubState=sub ;;
+esac
+"""
+
+
+@pytest.mark.parametrize(
+    ("unit", "status", "output"),
+    [
+        ("active", "passing", "active: active (sub)"),
+        ("reloading", "passing", "reloading: reloading (sub)"),
+        ("activating", "critical", "activating: activating (sub)"),
+        ("failed", "critical", "failed: failed (sub)"),
+        ("absent", "critical", "absent: there is no such unit"),
+        ("nobus", "critical", "systemctl can't tell: System has not been booted with systemd"),
+    ],
+)
+async def test_a_unit_must_be_active(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, unit: str, status: str, output: str
+) -> None:
+    """Against a program that answers as systemctl does: hosts of tests run without systemd."""
+    program = tmp_path / "systemctl"
+    program.write_text(FAKE_SYSTEMCTL)
+    program.chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path}{os.pathsep}{os.environ['PATH']}")
+    assert await systemd(CheckSpec(unit=unit), NETWORK) == (status, output)
+
+
+# --- this host --------------------------------------------------------------------------------------------------------
+
+
+def test_a_process_must_run_under_its_name(tmp_path: Path) -> None:
+    name = f"one-{os.getpid()}"  # others may run this test, too
+    program = tmp_path / name
+    program.symlink_to(shutil.which("sleep") or "")
+
+    def look() -> tuple[str, str]:
+        return asyncio.run(process(CheckSpec(process=name), Network(allow_link_local=False)))
+
+    assert look() == ("critical", f"0 processes are named {name}")
+    running = subprocess.Popen([program, "100"])
+    assert look() == ("passing", f"1 processes are named {name}")
+    running.kill()
+    os.waitid(os.P_PID, running.pid, os.WEXITED | os.WNOWAIT)
+    assert look()[0] == "critical", "it has ended, and nobody has collected it yet"
+    running.wait()
+
+
+@pytest.mark.parametrize("protocol", ["tcp", "udp"])
+async def test_a_port_must_be_open(protocol: str) -> None:
+    with socket.socket(type=socket.SOCK_STREAM if protocol == "tcp" else socket.SOCK_DGRAM) as service:
+        (port,) = own_ports(1)
+        service.bind(("127.0.0.1", port))
+        spec = CheckSpec(listener=str(port) if protocol == "tcp" else f"{port}/udp")
+        if protocol == "tcp":
+            assert await listener(spec, NETWORK) == ("critical", f"port {port}/tcp: nothing listens")
+            service.listen()
+        assert await listener(spec, NETWORK) == ("passing", f"port {port}/{protocol}: open")
+    assert (await listener(spec, NETWORK)).status == "critical"
+
+
+async def test_figures_of_this_host() -> None:
+    usage = shutil.disk_usage("/")
+    used = 100 * usage.used / (usage.used + usage.free)
+    outcome = await disk(CheckSpec(disk="/", warning_above=0.001, critical_above=100), NETWORK)
+    assert outcome.status == "warning"
+    assert float(outcome.output.split()[1]) == pytest.approx(used, abs=1)
+    assert (await memory(CheckSpec(memory=True), NETWORK)).output.startswith("memory: ")
+    assert (await load(CheckSpec(load=True), NETWORK)).output.startswith("load: ")
+    with pytest.raises(FileNotFoundError):
+        await disk(CheckSpec(disk="/no/such/folder"), NETWORK)
+
+
+def test_a_figure_is_judged_by_the_limits_of_its_kind_or_its_own() -> None:
+    spec = CheckSpec(memory=True, critical_above=92.5)
+    assert limits_of(spec) == (90, 92.5)
+    assert [judge(spec, percent, "x")[0] for percent in (90, 90.1, 92.5, 92.6)] == [
+        "passing",
+        "warning",
+        "warning",
+        "critical",
+    ]
+    assert judge(spec, 99, "memory: 99 % used").output == "memory: 99 % used, more than 92.5 %"

@@ -1,0 +1,443 @@
+"""Tokens, policies and roles over HTTP, as Consul's clients use them."""
+
+import json
+
+import pytest
+
+from coordd.access.authorizer import Authorizer
+from coordd.access.sealing import hash_of
+from coordd.client import request_types
+from coordd.messages.client import PROTOCOL_VERSION, Error, Read
+from coordd.messages.codec import decode_reply
+from coordd.messages.command import AclPutToken, KvPut, ServiceDefinition, Step
+from coordd.messages.local import CheckSpec, DeregisterService, LocalRequest, RegisterService, encode_local_request
+from coordd.messages.prepared_query import PreparedQuery, PutPreparedQuery
+from coordd.messages.query import Health, KvGet, ServiceHealth
+from coordd_agent.httpserver.audit import Audit, Audited
+from coordd_agent.httpserver.rate_limit import Rates
+from coordd_agent.httpserver.reply import Reply, plain
+from coordd_agent.httpserver.request import Incoming
+from coordd_agent.requests.dispatch import AnyBody
+from tests.unit.agent.consul.served import Guarded, Served
+
+_UNKNOWN = "deadbeef-0000-0000-0000-00000000dead"
+READ = 'key_prefix "app/" { policy = "read" }'
+
+
+async def test_without_access_control_there_is_nothing_to_ask(served: Served) -> None:
+    for method, path in (("GET", "tokens"), ("GET", "policies"), ("PUT", "bootstrap"), ("GET", "token/self")):
+        got = await served.ask(method, f"/v1/acl/{path}")
+        assert (got.status, got.text) == (401, "ACL support disabled")
+
+
+async def test_bootstrap_works_once_and_says_how_to_do_it_again(guarded: Guarded) -> None:
+    again = await guarded.put("/v1/acl/bootstrap")
+    assert again.status == 403
+    assert "ACL bootstrap no longer allowed (reset index:" in again.text
+    own = (await guarded.as_root("GET", "/v1/acl/token/self")).json
+    assert own["SecretID"] == guarded.root
+    assert own["Policies"] == [{"ID": "00000000-0000-0000-0000-000000000001", "Name": "global-management"}]
+
+
+async def test_a_policy_in_hcl_holds_and_is_shown_as_it_was_written(guarded: Guarded) -> None:
+    guarded.cluster.world.done(KvPut("app/a", b"1"))
+    policy = await guarded.made("/v1/acl/policy", Name="app", Rules=READ)
+    token = await guarded.made("/v1/acl/token", Policies=[{"Name": "app"}])
+    as_token = {"X-Consul-Token": token["SecretID"]}
+    assert (await guarded.get("/v1/kv/app/a", **as_token)).status == 200
+    assert (await guarded.get("/v1/acl/policies", **as_token)).status == 403
+    shown = (await guarded.as_root("GET", f"/v1/acl/policy/{policy['ID']}")).json
+    assert shown == policy
+    assert shown["Rules"] == READ
+    by_name = (await guarded.as_root("GET", "/v1/acl/policy/name/app")).json
+    assert by_name == policy
+
+
+@pytest.mark.parametrize(
+    ("path", "body", "status", "text"),
+    [
+        ("policy", {"Name": "bad name!"}, 400, "Invalid Policy: invalid Name"),
+        ("policy", {"Name": "x", "Rules": "key {"}, 500, "Failed to parse ACL rules:"),
+        ("policy", {"Name": "x", "Rules": 'key "a" { policy = "all" }'}, 400, "Invalid key policy:"),
+        ("policy", {"Name": "x", "Rules": 'service "a" { intentions = "x" policy = "read" }'}, 400, "Invalid service"),
+        ("policy/none", {"Name": "x"}, 400, "Policy ID invalid UUID"),
+        ("policy/none", {"Name": ""}, 400, "Invalid Policy: no Name is set"),
+        ("policy/none", {"ID": "x"}, 400, "Bad request: Policy ID in URL and payload do not match"),
+        ("role/none", {"Name": "x"}, 400, "Role ID invalid UUID"),
+        ("token", {"SecretID": "00000000-0000-0000-0000-0000000000aa"}, 400, "Invalid Token: UUIDs with the prefix"),
+        ("token", {"ServiceIdentities": [{"ServiceName": "a", "Datacenters": ["x"]}], "Local": True}, 500, "Service"),
+        ("policy", {"Name": "x", "ID": "1"}, 400, "Bad request: Cannot specify the ID"),
+        ("policy", {"Name": "x", "Foo": 1}, 400, "Bad request: Policy decoding failed: json: unknown field"),
+        ("role", {"Name": ""}, 400, "Invalid Role: no Name is set"),
+        (f"role/{_UNKNOWN}", {"Name": "a b"}, 400, "Invalid Role: invalid Name"),
+        (f"role/{_UNKNOWN}", {"Name": "x"}, 404, "cannot find role"),
+        ("role/x", {"Name": 1}, 400, "Bad request: Role decoding failed: json: cannot unmarshal number"),
+        ("policy", {"Name": "Global-Management"}, 400, 'Invalid Policy: A Policy with Name "Global-Management"'),
+        ("token", {"ExpirationTTL": "-1h", "ExpirationTime": "2001-01-01T00:00:00Z"}, 500, "Token Expiration TTL '-1h"),
+        ("policy/00000000-0000-0000-0000-000000000001", {"Name": ""}, 400, "Invalid Policy: no Name is set"),
+        ("role", {"Name": "x", "ID": "1"}, 400, "Bad request: Role ID in URL and payload do not match"),
+        ("auth-method", b"", 400, "Bad request: AuthMethod decoding failed: EOF"),
+        ("auth-method/x", {"Name": "y"}, 400, "Bad request: AuthMethod Name in URL and payload do not match"),
+        ("binding-rule", {"ID": "1"}, 400, "Bad request: BindingRule ID in URL and payload do not match"),
+        ("role", {"Name": "x", "Policies": [{"Name": "none"}]}, 400, 'No such ACL policy with name "none"'),
+        ("role", {"Name": "x", "Policies": [{}], "NodeIdentities": [{}]}, 400, 'No such ACL policy with name ""'),
+        ("token", {"Roles": [{"ID": "none"}]}, 400, 'No such ACL role with ID "none"'),
+        ("token", {"ExpirationTTL": "1s"}, 400, "ExpirationTime cannot be less than 1m0s in the future (was 1s)"),
+        ("token", {"NodeIdentities": [{"NodeName": "n"}]}, 400, "Node identity is missing the datacenter field"),
+        ("token", {"AccessorID": "x"}, 400, "Failed acl token lookup by accessor"),
+        ("token/x", {}, 400, "Failed acl token lookup by accessor: failed acl token lookup: index error: UUID must be"),
+        ("token", {"SecretID": "x"}, 400, "Invalid Token: SecretID is not a valid UUID"),
+        ("token", {"Roles": [{"Name": "no"}], "NodeIdentities": [{}]}, 400, 'No such ACL role with name "no"'),
+        ("token", {"Roles": [{}], "Policies": [{"Name": "no"}]}, 400, 'No such ACL policy with name "no"'),
+    ],
+)
+async def test_what_is_wrong_is_said_in_consuls_words(path: str, body: object, status: int, text: str) -> None:
+    got = await (await Guarded().begin()).as_root("PUT", f"/v1/acl/{path}", body)
+    assert got.status == status
+    assert got.text.startswith(text)
+
+
+async def test_a_name_is_taken_and_an_id_is_wrong_in_the_words_of_each_request(guarded: Guarded) -> None:
+    await guarded.made("/v1/acl/role", Name="one")
+    other = (await guarded.made("/v1/acl/role", Name="two"))["ID"]
+    for path, text in (("role", 'A Role with Name "One"'), (f"role/{other}", 'A role with name "One"')):
+        got = await guarded.as_root("PUT", f"/v1/acl/{path}", {"Name": "One"})
+        assert (got.status, got.text) == (400, f"Invalid Role: {text} already exists")
+    policy = (await guarded.made("/v1/acl/policy", Name="one"))["ID"]
+    got = await guarded.as_root("PUT", f"/v1/acl/policy/{policy}", {"Name": "global-management"})
+    assert got.text == 'Invalid Policy: A policy with name "global-management" already exists'
+    got = await guarded.as_root("DELETE", "/v1/acl/token/x")
+    assert (got.status, got.text) == (400, "Accessor ID is missing or an invalid UUID")
+
+
+async def test_secrets_are_shown_to_management_alone_and_never_stored(guarded: Guarded) -> None:
+    await guarded.made("/v1/acl/policy", Name="reader", Rules='acl = "read"')
+    token = await guarded.made("/v1/acl/token", Policies=[{"Name": "reader"}])
+    accessor, secret = token["AccessorID"], token["SecretID"]
+    assert (await guarded.as_root("GET", f"/v1/acl/token/{accessor}")).json["SecretID"] == secret
+    other = await guarded.made("/v1/acl/token")
+    seen = await guarded.get(f"/v1/acl/token/{other['AccessorID']}", **{"X-Consul-Token": secret})
+    assert seen.json["SecretID"] == "<hidden>"
+    listed = (await guarded.get("/v1/acl/tokens", **{"X-Consul-Token": secret})).json
+    assert {one["SecretID"] for one in listed} == {"<hidden>"}
+    assert (await guarded.get("/v1/acl/token/self", **{"X-Consul-Token": secret})).json["SecretID"] == secret
+    stored = "\n".join(guarded.cluster.world.machine._connection.iterdump())
+    assert guarded.root not in stored
+    assert secret not in stored
+
+
+async def test_another_management_token_sees_secrets_too_but_not_those_that_only_have_a_hash(guarded: Guarded) -> None:
+    first = await guarded.made("/v1/acl/token")
+    second = await guarded.made("/v1/acl/token", Policies=[{"Name": "global-management"}])
+    guarded.cluster.world.done(AclPutToken("00000000-0000-0000-0000-0000000000aa", hash_of("old")))
+    listed = await guarded.get("/v1/acl/tokens", **{"X-Consul-Token": second["SecretID"]})
+    secrets = {one["AccessorID"]: one["SecretID"] for one in listed.json}
+    assert secrets[first["AccessorID"]] == first["SecretID"]
+    assert secrets["00000000-0000-0000-0000-0000000000aa"] == "<hidden>"
+    assert (await guarded.get("/v1/kv/a", **{"X-Consul-Token": "<hidden>"})).status == 403
+
+
+async def test_a_token_is_changed_cloned_and_deleted(guarded: Guarded) -> None:
+    await guarded.made("/v1/acl/policy", Name="app", Rules=READ)
+    token = await guarded.made("/v1/acl/token", Description="one", Policies=[{"Name": "app"}])
+    path = f"/v1/acl/token/{token['AccessorID']}"
+    clone = await guarded.made(f"{path}/clone", Description="two")
+    assert clone["Policies"] == token["Policies"]
+    assert clone["SecretID"] != token["SecretID"]
+    changed = await guarded.made(path, **{**token, "Description": "other", "Policies": []})
+    assert (changed["Description"], changed["SecretID"]) == ("other", token["SecretID"])
+    assert "Policies" not in changed
+    assert (await guarded.as_root("PUT", path, {"SecretID": guarded.root})).status == 400
+    assert (await guarded.as_root("DELETE", path)).json is True
+    gone = await guarded.as_root("GET", path)
+    assert (gone.status, gone.text) == (403, "ACL not found"), "as py-consul's tests want it"
+    gone = await guarded.as_root("GET", "/v1/acl/policy/name/none")
+    assert (gone.status, gone.text) == (404, "Requested policy does not exist: ACL not found")
+    own = (await guarded.as_root("GET", "/v1/acl/token/self")).json["AccessorID"]
+    assert (await guarded.as_root("DELETE", f"/v1/acl/token/{own}")).status == 400
+
+
+async def test_a_role_carries_policies_and_is_found_by_them(guarded: Guarded) -> None:
+    policy = await guarded.made("/v1/acl/policy", Name="app", Rules=READ)
+    role = await guarded.made("/v1/acl/role", Name="team", Policies=[{"ID": policy["ID"]}])
+    token = await guarded.made("/v1/acl/token", Roles=[{"Name": "team"}])
+    assert token["Roles"] == [{"ID": role["ID"], "Name": "team"}]
+    assert (await guarded.as_root("GET", f"/v1/acl/roles?policy={policy['ID']}")).json == [role]
+    assert (await guarded.as_root("GET", f"/v1/acl/tokens?role={role['ID']}")).json == [token]
+    assert (await guarded.as_root("GET", "/v1/acl/role/name/team")).json == role
+    assert (await guarded.as_root("DELETE", f"/v1/acl/role/{role['ID']}")).json is True
+    assert (await guarded.as_root("GET", f"/v1/acl/role/{role['ID']}")).status == 404
+
+
+async def test_a_service_that_may_not_be_seen_is_deregistered_like_one_that_does_not_exist(guarded: Guarded) -> None:
+    for service in ("web", "db"):
+        await guarded.as_root(
+            "PUT", "/v1/catalog/register", {"Node": "n", "Address": "10.0.0.9", "Service": {"Service": service}}
+        )
+    rules = 'service "web" { policy = "read" } node_prefix "" { policy = "read" }'
+    await guarded.made("/v1/acl/policy", Name="web", Rules=rules)
+    token = await guarded.made("/v1/acl/token", Policies=[{"Name": "web"}])
+    texts = {}
+    for service in ("web", "db", "none"):
+        body = {"Node": "n", "ServiceID": service}
+        got = await guarded.ask("PUT", "/v1/catalog/deregister", body, {"X-Consul-Token": token["SecretID"]})
+        texts[service] = got.status, got.text.replace(service, "x")
+    assert texts["web"][0] == 403
+    assert texts["db"] == texts["none"] == (404, "Unknown service 'x'")
+
+
+async def test_a_prepared_query_lends_the_rights_of_its_token_for_its_own_service_alone(guarded: Guarded) -> None:
+    for service in ("web", "db"):
+        body = {"Node": "n", "Address": "10.0.0.9", "Service": {"Service": service}}
+        await guarded.as_root("PUT", "/v1/catalog/register", body)
+    rules = 'service_prefix "" { policy = "read" } node_prefix "" { policy = "read" }'
+    await guarded.made("/v1/acl/policy", Name="all", Rules=rules)
+    token = await guarded.made("/v1/acl/token", Policies=[{"Name": "all"}])
+    definition = {"Name": "lent", "Service": {"Service": "web"}, "Token": token["SecretID"]}
+    query = (await guarded.as_root("POST", "/v1/query", definition)).json["ID"]
+    plain = {"Name": "plain", "Service": {"Service": "web"}}
+    assert (await guarded.as_root("POST", "/v1/query", plain)).status == 200
+    assert len((await guarded.get("/v1/query/lent/execute")).json["Nodes"]) == 1
+    assert (await guarded.get("/v1/query/plain/execute")).json["Nodes"] == []
+    assert (await guarded.as_root("GET", f"/v1/query/{query}")).json[0]["Token"] == token["SecretID"]
+
+    ask = ServiceHealth("db", prepared=query)
+    assert guarded.cluster.world.value(ask, Authorizer()) == Health(())
+
+    for service in ("web", "db"):  # whoever may not see the token must not lend it
+        changed = {**definition, "Service": {"Service": service}, "Token": "<hidden>"}
+        got = await guarded.as_root("PUT", f"/v1/query/{query}", changed)
+        assert got.status == 500
+        assert got.text.startswith("Invalid prepared query: Bad Token '<hidden>'")
+    assert len((await guarded.get("/v1/query/lent/execute")).json["Nodes"]) == 1
+    await guarded.as_root("DELETE", f"/v1/acl/token/{token['AccessorID']}")
+    assert (await guarded.get("/v1/query/lent/execute")).json["Nodes"] == []
+
+
+async def test_nobody_lends_a_token_whose_secret_he_does_not_know(guarded: Guarded) -> None:
+    accessor = (await guarded.as_root("GET", "/v1/acl/token/self")).json["AccessorID"]
+    world = guarded.cluster.world
+    world.failed(PutPreparedQuery("q", PreparedQuery("web", "stolen", token=accessor)), "denied")
+    world.failed(PutPreparedQuery("q", PreparedQuery("web", "stolen"), secret_hash=hash_of("guess")))
+
+
+async def test_bodies_that_cannot_be_read(guarded: Guarded) -> None:
+    for path in ("acl/login", "internal/acl/authorize"):
+        got = await guarded.as_root("POST", f"/v1/{path}", b"{")
+        assert (got.status, got.text) == (400, "Bad request: Failed to decode request body: unexpected EOF")
+
+
+async def test_too_many_requests_are_answered_429(guarded: Guarded) -> None:
+    guarded.application._rates = Rates(1, lambda token: False)
+    got = [await guarded.get("/v1/status/leader", **{"X-Consul-Token": "x"}) for _ in range(3)]
+    assert [one.status for one in got] == [200, 200, 429]
+    got = [await guarded.get("/v1/status/leader?token=y", **{"X-Consul-Token": "x"}) for _ in range(3)]
+    assert [one.status for one in got] == [200, 200, 429], "the parameter is a way to show a token, too"
+    got = [await guarded.as_root("GET", "/v1/status/leader") for _ in range(9)]
+    assert [one.status for one in got] == [200] * 9, "the agent asks what an unknown token is before it refuses it"
+
+
+async def test_beyond_the_connections_only_management_is_answered(guarded: Guarded) -> None:
+    made = await guarded.made("/v1/acl/token")
+
+    async def status(token: str) -> tuple[int, bool]:
+        headers = {"host": "127.0.0.1", "x-consul-token": token}
+        incoming = Incoming("GET", b"/v1/kv/none", b"", headers, crowded=plain(429, "too many"))
+        reply = guarded.application.answer(incoming)
+        assert not isinstance(reply, Reply)
+        return (await reply).status, incoming.keep_alive
+
+    assert await status(made["SecretID"]) == (429, False)
+    assert await status("") == (429, False)
+    assert await status("wrong") == (429, False)
+    assert await status(guarded.root) == (404, True)
+    guarded.agent.acl_enabled = False
+    assert await status(guarded.root) == (429, False), "without access control there is no management"
+
+
+async def test_a_session_without_a_ttl_is_renewed_by_those_who_may_write_it_alone(guarded: Guarded) -> None:
+    await guarded.made("/v1/acl/policy", Name="see", Rules='session_prefix "" { policy = "read" }')
+    token = await guarded.made("/v1/acl/token", Policies=[{"Name": "see"}])
+    session = f"/v1/session/renew/{(await guarded.made('/v1/session/create'))['ID']}"
+    assert (await guarded.as_root("PUT", session)).status == 200
+    assert (await guarded.put(session)).status == 403
+    assert (await guarded.ask("PUT", session, b"", {"X-Consul-Token": token["SecretID"]})).status == 403
+
+
+async def test_a_secret_that_no_token_has_is_not_found_by_the_leader(guarded: Guarded) -> None:
+    for secret in ("none", ""):
+        got = await guarded.get("/v1/acl/token/self", **{"X-Consul-Token": secret})
+        assert (got.status, got.text, got.headers["x-consul-knownleader"]) == (403, "ACL not found", "true")
+    anonymous = await guarded.get("/v1/acl/token/self", **{"X-Consul-Token": "anonymous"})
+    assert anonymous.json["Description"] == "Anonymous Token"
+    changed = await guarded.as_root("PUT", f"/v1/acl/token/{anonymous.json['AccessorID']}", {"Description": "x"})
+    assert changed.json["CreateIndex"] == anonymous.json["CreateIndex"] < changed.json["ModifyIndex"]
+
+
+@pytest.mark.parametrize(
+    ("path", "status", "leader"),
+    [
+        ("acl/tokens", 403, "false"),
+        ("acl/role/name/x", 403, "false"),
+        ("acl/role/deadbeef-0000-0000-0000-00000000dead", 403, "false"),
+        ("catalog/services", 403, "false"),
+        ("query", 403, "false"),
+        ("health/service/x", 403, None),
+        ("kv/x", 403, None),
+        ("agent/self", 403, None),
+        ("operator/autopilot/configuration", 403, None),
+        ("snapshot", 403, None),
+    ],
+)
+async def test_which_refusals_come_with_the_headers_of_a_read(
+    guarded: Guarded, path: str, status: int, leader: str | None
+) -> None:
+    got = await guarded.ask("GET", f"/v1/{path}", headers={"X-Consul-Token": "nobody's"})
+    assert (got.status, got.headers.get("x-consul-knownleader")) == (status, leader)
+
+
+async def test_what_does_not_exist_comes_without_them(guarded: Guarded) -> None:
+    for path in ("role/deadbeef-0000-0000-0000-00000000dead", "role/name/x", "auth-method/x"):
+        got = await guarded.as_root("GET", f"/v1/acl/{path}")
+        assert (got.status, got.text, got.headers.get("x-consul-index")) == (404, "", None)
+    assert (await guarded.as_root("GET", "/v1/acl/binding-rule/x")).status == 400
+
+
+async def test_coordinates_of_a_node_that_may_not_be_seen_are_refused(guarded: Guarded) -> None:
+    assert (await guarded.ask("GET", "/v1/coordinate/node/x")).status == 403
+    assert (await guarded.as_root("GET", "/v1/coordinate/node/x")).status == 404
+
+
+def audited(served: Served) -> list[bytes]:
+    """The lines of the audit log, from now on."""
+    lines: list[bytes] = []
+    application = served.application
+    audit = Audit(lines.append, application._authorizer, lambda: "", reads=False)
+    served.application = Audited(application, audit)  # type: ignore[assignment]
+    return lines
+
+
+async def test_changes_and_denials_over_http_are_written_down(guarded: Guarded) -> None:
+    answer, lines = guarded.application._authorizer, audited(guarded)
+    narrow = await guarded.made("/v1/acl/token")
+    own = {"X-Consul-Token": narrow["SecretID"]}
+    await guarded.as_root("PUT", "/v1/kv/a?cas=0", b"a value")
+    await guarded.as_root("PUT", "/v1/kv/a?cas=0", b"a value")
+    await guarded.as_root("GET", "/v1/kv/a")
+    await guarded.get("/v1/kv/a", **own)
+    await guarded.get("/v1/agent/self", **own)
+    await guarded.get("/v1/kv/a?token=wrong")
+    shown = b"".join(lines)
+    assert not any(text.encode() in shown for text in (guarded.root, narrow["SecretID"], "a value", "wrong", "cas"))
+    told = [tuple(json.loads(line).get(name) for name in ("accessor", "request", "outcome")) for line in lines[1:]]
+    root = (await answer(guarded.root)).accessor
+    assert told == [
+        (root, "PUT /v1/kv/a", "done"),
+        (root, "PUT /v1/kv/a", "refused"),
+        (narrow["AccessorID"], "GET /v1/kv/a", "denied"),
+        (narrow["AccessorID"], "GET /v1/agent/self", "denied"),
+        ("unknown token", "GET /v1/kv/a", "denied"),
+    ]
+
+
+async def test_the_audit_log_has_what_is_asked_for_through_the_client_library_and_what_came_of_it(
+    guarded: Guarded,
+) -> None:
+    answer, lines = guarded.application._authorizer, audited(guarded)
+    narrow = await guarded.made("/v1/acl/token")
+    lines.clear()
+    transaction = request_types.transact((Step(change=KvPut("b", b"a value")),)).body
+    asked: tuple[tuple[str, AnyBody], ...] = (
+        (guarded.root, request_types.write_body(KvPut("a", b"a value"))),
+        (guarded.root, request_types.write_body(KvPut("a", b"a value", cas=1))),
+        (guarded.root, Read(KvGet("a"))),
+        (narrow["SecretID"], request_types.write_body(KvPut("a", b"a value"))),
+        (narrow["SecretID"], Read(KvGet("a"))),
+        (narrow["SecretID"], transaction),
+        (narrow["SecretID"], DeregisterService("web")),
+        ("wrong", Read(KvGet("a"))),
+    )
+    for token, body in asked:
+        frame = encode_local_request(LocalRequest(PROTOCOL_VERSION, 1, "", 5000, body))
+        assert (await guarded.ask("POST", "/v1/coordd/request", frame, {"X-Consul-Token": token})).status == 200
+    assert not any(text in b"".join(lines) for text in (guarded.root.encode(), b"a value", b"wrong"))
+    told = [json.loads(line) for line in lines]
+    assert {one["request"] for one in told} == {"POST /v1/coordd/request"}
+    root, own = (await answer(guarded.root)).accessor, narrow["AccessorID"]
+    assert [(one["accessor"], one["asked"], one["about"].split()[0], one["outcome"]) for one in told] == [
+        (root, "KvPut", "key='a'", "done"),
+        (root, "KvPut", "key='a'", "refused"),
+        (own, "KvPut", "key='a'", "denied"),
+        (own, "KvGet", "key='a'", "denied"),
+        (own, "Transaction", "steps=['KvPut']", "denied"),
+        (own, "DeregisterService", "service_id='web'", "refused"),
+        ("unknown token", "KvGet", "key='a'", "denied"),
+    ]
+
+
+async def test_whoever_lacks_the_right_is_told_so_before_what_is_wrong_with_a_request(guarded: Guarded) -> None:
+    own = {"X-Consul-Token": (await guarded.made("/v1/acl/token"))["SecretID"]}
+    for path in ("policy", "role", "token", "auth-method", "binding-rule"):
+        got = await guarded.ask("PUT", f"/v1/acl/{path}", b"{", own)
+        assert (got.status, "lacks permission 'acl:write'" in got.text) == (403, True), path
+        assert (await guarded.as_root("PUT", f"/v1/acl/{path}", b"{")).status == 400
+
+
+async def test_a_service_takes_no_check_of_another_one_through_any_door(guarded: Guarded) -> None:
+    check = {"CheckID": "up", "TTL": "1h"}
+    assert (
+        await guarded.as_root("PUT", "/v1/agent/service/register", {"Name": "orders", "Check": check})
+    ).status == 200
+    own = await guarded.made("/v1/acl/token", ServiceIdentities=[{"ServiceName": "web"}])
+    headers = {"X-Consul-Token": own["SecretID"]}
+    got = await guarded.ask("PUT", "/v1/agent/service/register", {"Name": "web", "Check": check}, headers)
+    assert got.status == 403
+    body = RegisterService(ServiceDefinition("web", "web"), (CheckSpec(id="up", ttl_ms=1000),))
+    frame = encode_local_request(LocalRequest(PROTOCOL_VERSION, 1, "", 5000, body))
+    reply = decode_reply((await guarded.ask("POST", "/v1/coordd/request", frame, headers)).body).body
+    assert isinstance(reply, Error)
+    assert (reply.code, "service:write" in reply.text) == ("denied", True)
+
+
+async def test_a_denial_in_a_compressed_answer_is_in_the_audit_log(guarded: Guarded) -> None:
+    lines = audited(guarded)
+    own = (await guarded.made("/v1/acl/token"))["SecretID"]
+    steps = [{"KV": {"Verb": "check-index", "Key": f"key {number}", "Index": 1}} for number in range(64)]
+    headers = {"X-Consul-Token": own, "Accept-Encoding": "gzip"}
+    assert (await guarded.ask("PUT", "/v1/txn", steps, headers)).status == 409
+    told = json.loads(lines[-1])
+    assert told["outcome"] == "denied"
+    assert "lacks permission 'key:" in told["reason"]
+
+
+async def test_a_denied_transaction_says_in_a_header_what_is_missing(guarded: Guarded) -> None:
+    made = await guarded.made("/v1/acl/token")
+    steps = [{"KV": {"Verb": "check-index", "Key": "a", "Index": 1}}]
+    got = await guarded.ask("PUT", "/v1/txn", steps, {"X-Consul-Token": made["SecretID"]})
+    assert (got.status, got.json["Errors"]) == (409, [{"OpIndex": 0, "What": "Permission denied"}])
+    assert f"AccessorID '{made['AccessorID']}' lacks permission 'key:" in got.headers["x-coordd-reason"]
+
+
+async def test_only_who_shows_a_token_is_told_that_there_is_more(guarded: Guarded) -> None:
+    await guarded.made("/v1/event/fire/secret")
+    token = (await guarded.made("/v1/acl/token"))["SecretID"]
+    for path in ("/v1/event/list", "/v1/catalog/nodes", "/v1/catalog/services"):
+        for headers, told in (({}, None), ({"X-Consul-Token": token}, "true")):
+            got = await guarded.get(path, **headers)
+            assert got.headers.get("x-consul-results-filtered-by-acls") == told
+            assert not got.json
+
+
+async def test_what_is_ruled_as_a_whole_has_no_name() -> None:
+    got = await (await Guarded().begin()).get("/v1/operator/raft/configuration")
+    assert got.text.startswith("Permission denied: anonymous token lacks permission 'operator:read'. ")
+
+
+async def test_a_query_without_a_name_is_shown_to_who_knows_its_id(guarded: Guarded) -> None:
+    service = {"Service": "web"}
+    session = (await guarded.made("/v1/session/create", NodeChecks=[]))["ID"]
+    named = (await guarded.as_root("POST", "/v1/query", {"Name": "secret", "Service": service})).json["ID"]
+    unnamed = (await guarded.as_root("POST", "/v1/query", {"Session": session, "Service": service})).json["ID"]
+    for query, status in ((named, 403), (unnamed, 200)):
+        assert (await guarded.get(f"/v1/query/{query}")).status == status
+    assert (await guarded.get("/v1/query")).json == []

@@ -1,0 +1,159 @@
+"""What /v1/acl answers about tokens, policies and roles, and how it takes them."""
+
+from coordd.messages.query import ListTokens
+from tests.unit.agent.consul.access.test_acl import READ
+from tests.unit.agent.consul.served import Got, Guarded
+
+
+async def test_whoever_may_write_acls_sees_the_secrets_of_others_as_long_as_he_may(guarded: Guarded) -> None:
+    other = await guarded.made("/v1/acl/token")
+    policy = await guarded.made("/v1/acl/policy", Name="all", Rules='acl = "write"')
+    await guarded.made("/v1/acl/role", Name="admin", Policies=[{"Name": "all"}])
+    nomad = {"TemplatedPolicies": [{"TemplateName": "builtin/nomad-server"}]}
+    path = f"/v1/acl/token/{other['AccessorID']}"
+    for given in ({"Policies": [{"Name": "all"}]}, {"Roles": [{"Name": "admin"}]}, nomad):
+        own = {"X-Consul-Token": (await guarded.made("/v1/acl/token", **given))["SecretID"]}
+        assert (await guarded.get(path, **own)).json["SecretID"] == other["SecretID"]
+    own = {"X-Consul-Token": (await guarded.made("/v1/acl/token", Policies=[{"Name": "all"}]))["SecretID"]}
+    await guarded.made(f"/v1/acl/policy/{policy['ID']}", Name="all", Rules='acl = "read"')
+    assert (await guarded.get(path, **own)).json["SecretID"] == "<hidden>"
+
+
+async def test_the_key_of_secrets_is_never_sealed_for_everybody(guarded: Guarded) -> None:
+    await guarded.made("/v1/acl/policy", Name="all", Rules='acl = "write"')
+    nobody = (await guarded.as_root("GET", "/v1/acl/tokens")).json[0]["AccessorID"]
+    await guarded.made(f"/v1/acl/token/{nobody}", Policies=[{"Name": "all"}])
+    tokens = guarded.cluster.world.value(ListTokens()).tokens
+    assert [bool(one.details.key) for one in tokens if one.accessor == "anonymous"] == [False]
+    assert any(one.details.key for one in tokens)
+
+
+async def test_what_may_be_asked_about_rights(guarded: Guarded) -> None:
+    rules = 'operator = "write" service_prefix "" { policy = "write" } key_prefix "a/" { policy = "write" }'
+    await guarded.made("/v1/acl/policy", Name="some", Rules=rules)
+    token = await guarded.made("/v1/acl/token", Policies=[{"Name": "some"}])
+
+    async def ask(resource: str, access: str, segment: str, secret: str = token["SecretID"]) -> Got:
+        asked = [{"Resource": resource, "Access": access, "Segment": segment}]
+        return await guarded.ask("POST", "/v1/internal/acl/authorize", asked, {"X-Consul-Token": secret})
+
+    for resource, access, segment, allowed in (
+        ("mesh", "WRITE", "", True),
+        ("intention", "read", "web", True),
+        ("intention", "write", "web", False),
+        ("key", "write-prefix", "a/", True),
+        ("key", "write-prefix", "", False),
+        ("key", "list", "a/b", True),
+    ):
+        (answer,) = (await ask(resource, access, segment)).json
+        assert answer == {"Resource": resource, "Access": access, "Allow": allowed} | (
+            {"Segment": segment} if segment else {}
+        )
+    assert (await ask("intention", "write", "web", guarded.root)).json[0]["Allow"]
+    for resource, access, text in (
+        ("zone", "read", 'Invalid ACL resource requested: "zone"'),
+        ("acl", "list", "Invalid access level for acl resource: list"),
+    ):
+        got = await ask(resource, access, "")
+        assert (got.status, got.text) == (500, text)
+
+
+async def test_an_expanded_token_shows_all_that_it_has_its_rights_from(guarded: Guarded) -> None:
+    policy = await guarded.made("/v1/acl/policy", Name="app", Rules=READ)
+    identity = {"NodeIdentities": [{"NodeName": "n", "Datacenter": "dc2"}] * 2}
+    role = await guarded.made("/v1/acl/role", Name="team", Policies=[{"Name": "app"}], **identity)
+    own = {"ServiceIdentities": [{"ServiceName": "web"}], "Policies": [{"Name": "app"}]}
+    token = await guarded.made("/v1/acl/token", Roles=[{"Name": "team"}], **own)
+    got = (await guarded.as_root("GET", f"/v1/acl/token/{token['AccessorID']}?expanded")).json
+    assert {name: got[name] for name in token} == token
+    assert (got["ExpandedRoles"], len(role["NodeIdentities"])) == ([role], 1)
+    assert (got["AgentACLDefaultPolicy"], got["ResolvedByAgent"]) == ("deny", "here")
+    first, *synthetic = got["ExpandedPolicies"]
+    assert first == policy
+    assert [(one["Description"], one.get("Datacenters")) for one in synthetic] == [
+        ('synthetic policy for service identity "web"', None),
+        ('synthetic policy for node identity "n"', ["dc2"]),
+    ]
+    assert synthetic[1]["Rules"].startswith('node "n" {\n  policy = "write"\n}')
+    management = (await guarded.as_root("GET", "/v1/acl/token/self")).json["AccessorID"]
+    got = (await guarded.as_root("GET", f"/v1/acl/token/{management}?expanded")).json
+    assert [one["Name"] for one in got["ExpandedPolicies"]] == ["global-management"]
+
+
+async def test_a_path_without_an_id_makes_a_new_one(guarded: Guarded) -> None:
+    for kind, name in (("policy", "ID"), ("role", "ID"), ("token", "AccessorID")):
+        made = await guarded.made(f"/v1/acl/{kind}/", **({} if kind == "token" else {"Name": "new"}))
+        assert (await guarded.as_root("GET", f"/v1/acl/{kind}/{made[name]}")).json == made
+    given = {"AccessorID": "deadbeef-0000-0000-0000-00000000dead"}
+    assert (await guarded.as_root("PUT", "/v1/acl/token/", given)).status == 400
+
+
+async def test_a_built_in_policy_may_be_sent_back_but_not_changed(guarded: Guarded) -> None:
+    policy = (await guarded.as_root("GET", "/v1/acl/policy/name/global-management")).json
+    path = f"/v1/acl/policy/{policy['ID']}"
+    assert await guarded.made(path, **policy) == policy
+    for changed, what in (
+        ({"Rules": READ}, "Rules for"),
+        ({"Datacenters": ["dc1"]}, "Datacenters of"),
+        ({"Description": "x"}, "Name or Description of"),
+    ):
+        got = await guarded.as_root("PUT", path, policy | changed)
+        text = f"Changing the {what} the builtin global-management policy is not permitted"
+        assert (got.status, got.text) == (400, text)
+
+
+async def test_the_first_form_of_access_control_is_gone() -> None:
+    got = await (await Guarded().begin()).as_root("PUT", "/v1/acl/create", {"Name": "x", "Type": "client"})
+    assert got.status == 410
+    assert got.text == "Endpoint /v1/acl/create for the legacy ACL system was removed in Consul 1.11."
+
+
+async def test_names_of_policies_and_roles_are_the_same_in_either_case(guarded: Guarded) -> None:
+    for kind in ("policy", "role"):
+        first = await guarded.made(f"/v1/acl/{kind}", Name="First")
+        assert (await guarded.as_root("PUT", f"/v1/acl/{kind}", {"Name": "fIRST"})).status == 400
+        assert (await guarded.as_root("GET", f"/v1/acl/{kind}/name/first")).json == first
+        assert (await guarded.made(f"/v1/acl/{kind}/{first['ID']}", Name="first"))["Name"] == "first"
+    token = await guarded.made("/v1/acl/token", Policies=[{"Name": "FIRST"}], Roles=[{"Name": "FIRST"}])
+    assert token["Policies"][0]["Name"] == token["Roles"][0]["Name"] == "first"
+
+
+async def test_a_token_keeps_its_secret_its_end_and_its_place(guarded: Guarded) -> None:
+    token = await guarded.made("/v1/acl/token", ExpirationTTL="1h", Local=True)
+    target = f"/v1/acl/token/{token['AccessorID']}"
+    assert (await guarded.made(target, **token | {"Description": "sent back"}))["Description"] == "sent back"
+    for changed in ({"Local": False}, {"ExpirationTTL": "1h"}, {"ExpirationTime": "2100-01-01T00:00:00Z"}):
+        assert (await guarded.as_root("PUT", target, token | changed)).status == 500
+    used = await guarded.as_root("PUT", "/v1/acl/token", {"SecretID": token["SecretID"]})
+    assert (used.status, used.text) == (400, "Invalid Token: SecretID is already in use")
+    for name, value in (("SecretID", token["AccessorID"]), ("AccessorID", token["SecretID"])):
+        used = await guarded.as_root("PUT", "/v1/acl/token", {name: value})
+        assert (used.status, used.text) == (400, f"Invalid Token: {name} is already in use")
+    copy = await guarded.made(f"{target}/clone", **token | {"Description": "copy"})
+    assert (copy["Description"], copy["Local"]) == ("copy", True)
+
+
+async def test_identities_of_one_service_are_merged(guarded: Guarded) -> None:
+
+    async def merged(*datacenters: list[str]) -> object:
+        identities = [{"ServiceName": "web", "Datacenters": one} for one in datacenters]
+        return (await guarded.made("/v1/acl/token", ServiceIdentities=identities))["ServiceIdentities"]
+
+    assert await merged(["b", "a"], ["a", "c"]) == [{"ServiceName": "web", "Datacenters": ["a", "b", "c"]}]
+    assert await merged(["b"], [], ["a"]) == [{"ServiceName": "web"}]
+
+
+async def test_templated_policies_are_shown_filled_in_and_given(guarded: Guarded) -> None:
+    shown = (await guarded.as_root("GET", "/v1/acl/templated-policies")).json["builtin/node"]
+    assert shown["Template"].startswith('node "{{.Name}}" {\n  policy = "write"\n}')
+    assert (await guarded.as_root("GET", "/v1/acl/templated-policy/name/builtin/node")).json == shown
+    preview = "/v1/acl/templated-policy/preview/builtin/node"
+    assert (await guarded.as_root("POST", preview, {"Name": "n"})).json["Rules"].startswith('node "n" {')
+    assert (await guarded.as_root("POST", preview, {})).status == 400
+    given = [{"TemplateName": "builtin/node", "TemplateVariables": {"name": "n"}}]
+    token = await guarded.made("/v1/acl/token", TemplatedPolicies=given * 2)
+    assert token["TemplatedPolicies"] == given
+    body = {"Node": "n", "Address": "10.0.0.9"}
+    for node, status in (("n", 200), ("other", 403)):
+        own = {"X-Consul-Token": token["SecretID"]}
+        assert (await guarded.ask("PUT", "/v1/catalog/register", body | {"Node": node}, own)).status == status

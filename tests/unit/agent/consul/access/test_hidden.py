@@ -1,0 +1,114 @@
+"""What a token may not see looks like what does not exist, also to whoever asks for a change. Lists and reads: `tests/acl`."""
+
+import json
+import re
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from coordd.errors import RequestError
+from coordd.messages.command import CheckDefinition, CreateSession, KvPut, Register, ServiceDefinition
+from coordd.messages.local import DeregisterService, LocalBody, RegisterService, SetMaintenance, UpdateTtlCheck
+from coordd.messages.prepared_query import PreparedQuery, PutPreparedQuery
+from tests.unit.agent.consul.served import Guarded
+
+_KNOWN, _SECRET = "11111111-2222-3333-4444-555555555555", "secret"
+
+
+async def with_secrets() -> tuple[Guarded, dict[str, str]]:
+    """A key, a node, a service and a check that the token must not know of, in the catalog and at the agent."""
+    served = await Guarded().begin()
+    world = served.cluster.world
+    world.done(KvPut("there", b"1"))
+    world.done(Register(_SECRET, "10.0.0.8", _KNOWN))
+    checks = (CheckDefinition("there", "", service_id="there"),)
+    world.done(Register("n", "10.0.0.9", services=(ServiceDefinition("there", _SECRET),), checks=checks))
+    body = {"ID": "there", "Name": _SECRET, "Check": {"CheckID": "there", "TTL": "1h"}}
+    assert (await served.as_root("PUT", "/v1/agent/service/register", body)).status == 200
+    rules = 'service "web" { policy = "write" } node "n" { policy = "read" } key "mine" { policy = "write" }'
+    await served.made("/v1/acl/policy", Name="web", Rules=rules)
+    token = await served.made("/v1/acl/token", Policies=[{"Name": "web"}])
+    return served, {"X-Consul-Token": token["SecretID"]}
+
+
+@pytest.mark.parametrize("writes", [False, True])
+@pytest.mark.parametrize(
+    "operation",
+    [
+        *({"KV": {"Verb": verb, "Key": "there"}} for verb in ("get", "get-tree", "get-or-empty", "check-not-exists")),
+        {"KV": {"Verb": "check-index", "Key": "there", "Index": 1}},
+        {"KV": {"Verb": "delete-cas", "Key": "there", "Index": 1}},
+        {"Node": {"Verb": "get", "Node": {"Node": "there"}}},
+        {"Node": {"Verb": "get", "Node": {"ID": _KNOWN}}},
+        {"Service": {"Verb": "get", "Node": "n", "Service": {"ID": "there"}}},
+        {"Service": {"Verb": "delete-cas", "Node": "n", "Service": {"ID": "there", "ModifyIndex": 1}}},
+        {"Check": {"Verb": "get", "Check": {"Node": "n", "CheckID": "there"}}},
+        {"Check": {"Verb": "delete", "Check": {"Node": "n", "CheckID": "there"}}},
+    ],
+    ids=lambda one: "-".join(map(str, (*one, *next(iter(one.values())).values()))) if isinstance(one, dict) else None,
+)
+async def test_a_transaction_tells_nothing_of_what_is_hidden(operation: dict[str, Any], writes: bool) -> None:
+    served, token = await with_secrets()
+    served.cluster.world.done(Register("there", "10.0.0.7"))
+    also = [{"KV": {"Verb": "set", "Key": "mine", "Value": ""}}] if writes else []
+    told = set()
+    for name, known in (("there", _KNOWN), ("gone!", _KNOWN.replace("1", "2"))):
+        asked = json.loads(json.dumps([operation, *also]).replace("there", name).replace(_KNOWN, known))
+        got = await served.ask("PUT", "/v1/txn", asked, token)
+        headers = {key: value for key, value in got.headers.items() if key != "x-consul-index"}
+        told.add(re.sub(r'"(Create|Modify)Index":\d+', "", repr((got.status, headers, got.text)).replace(name, "it")))
+    assert len(told) == 1, told
+    assert _SECRET not in told.pop()
+
+
+async def test_no_refusal_names_what_is_hidden() -> None:
+    """What is there under an id keeps it, and who asks for that id is told no more."""
+    served, token = await with_secrets()
+    world = served.cluster.world
+    world.done(CreateSession(_KNOWN, _SECRET, node_checks=()))
+    world.done(PutPreparedQuery(_KNOWN, PreparedQuery("web", _SECRET)))
+    assert (await served.as_root("PUT", "/v1/agent/service/register", {"ID": "mine", "Name": "web"})).status == 200
+    before = world.content()
+    service, check = {"ID": "there", "Service": "web"}, {"CheckID": "there", "Name": "c"}
+    for method, path, body in (
+        ("PUT", "/v1/agent/service/register", {"ID": "there", "Name": "web"}),
+        ("PUT", "/v1/agent/check/register", {"ID": "there", "Name": "c", "ServiceID": "mine", "TTL": "1h"}),
+        ("PUT", "/v1/catalog/register", {"Node": "n", "SkipNodeUpdate": True, "Service": service}),
+        ("PUT", "/v1/catalog/register", {"Node": "n", "SkipNodeUpdate": True, "Check": check}),
+        ("PUT", "/v1/catalog/register", {"Node": "other", "Address": "10.0.0.1", "ID": _KNOWN}),
+        ("PUT", "/v1/txn", [{"Service": {"Verb": "set", "Node": "n", "Service": service}}]),
+        ("PUT", f"/v1/session/destroy/{_KNOWN}", b""),
+        ("PUT", f"/v1/query/{_KNOWN}", {"Name": "web", "Service": {"Service": "web"}}),
+        ("DELETE", f"/v1/query/{_KNOWN}", b""),
+    ):
+        got = await served.ask(method, path, body, token)
+        assert got.status in (403, 409), (path, got)
+        assert _SECRET not in repr(got), path
+    assert world.content() == before
+
+
+@pytest.mark.parametrize(
+    "ask",
+    [
+        lambda name: DeregisterService(name),
+        lambda name: SetMaintenance(name, "x"),
+        lambda name: UpdateTtlCheck(name, "critical"),
+        lambda name: RegisterService(ServiceDefinition(name, "web")),
+    ],
+)
+async def test_an_agent_tells_programs_on_its_host_nothing_of_what_is_hidden(ask: Callable[[str], LocalBody]) -> None:
+    served, token = await with_secrets()
+    registered = served.agent.registry.registered
+    told = []
+    for name in ("there", "gone!"):
+        try:
+            await served.requests.ask(ask(name), token["X-Consul-Token"], 5.0)
+        except RequestError as error:
+            told.append((error.code, error.text.replace(name, "it")))
+    assert _SECRET not in repr(told)
+    if isinstance(ask("x"), RegisterService):
+        assert [code for code, _ in told] == ["denied"]
+    else:
+        assert told[0] == told[1]
+        assert served.agent.registry.registered == registered

@@ -1,0 +1,609 @@
+"""/v1/agent: registration in every shape, health, maintenance, members, and what operators do."""
+
+import asyncio
+import hashlib
+import json
+import logging
+from collections.abc import AsyncGenerator
+from functools import partial
+from typing import Any, cast
+
+import pytest
+
+from coordd.errors import DeniedError, TimedOutError
+from coordd.messages import levels
+from coordd.messages.command import (
+    AclBootstrap,
+    AclPutPolicy,
+    AclPutToken,
+    CheckDefinition,
+    NodeStatus,
+    RaiseFeatureLevel,
+    Register,
+    ServiceDefinition,
+    SetNodeStatus,
+)
+from coordd.messages.local import CheckSpec, DeregisterService, LocalBody, RegisterService, SetMaintenance
+from coordd_agent.httpserver.reply import Reply
+from coordd_agent.httpserver.request import Incoming
+from coordd_agent.services.registrar import Change
+from coordd_agent.services.registrations import Registrations, register
+from tests.unit.agent.consul.served import Served
+
+SERVICES, CHECKS = "/v1/agent/services", "/v1/agent/checks"
+
+
+async def registered(*bodies: dict[str, Any]) -> Served:
+    served = Served()
+    for body in bodies:
+        got = await served.put("/v1/agent/service/register", body)
+        assert (got.status, got.body) == (200, b"")
+    return served
+
+
+# --- services ---------------------------------------------------------------------------------------------------------
+
+
+async def test_a_service_is_shown_as_it_was_registered() -> None:
+    served = await registered(
+        {
+            "ID": "web1",
+            "name": "web",
+            "tags": ["a"],
+            "PORT": 80,
+            "Address": "10.0.0.9",
+            "enable_tag_override": True,
+            "TaggedAddresses": {"lan": {"Address": "10.0.0.8", "Port": 1}},
+            "Weights": {"Passing": 5},
+            "Meta": None,
+        }
+    )
+    own = {"Address": "10.0.0.9", "Port": 80}
+    shown = {
+        "ID": "web1",
+        "Service": "web",
+        "Tags": ["a"],
+        "Meta": {},
+        "Port": 80,
+        "Address": "10.0.0.9",
+        "Weights": {"Passing": 5, "Warning": 0},
+        "EnableTagOverride": True,
+        "TaggedAddresses": {"lan_ipv4": own, "wan_ipv4": own, "lan": {"Address": "10.0.0.8", "Port": 1}},
+        "Datacenter": "dc1",
+    }
+    assert (await served.get(SERVICES)).json == {"web1": shown}
+    one = await served.get("/v1/agent/service/web1")
+    assert one.json == {**shown, "ContentHash": one.headers["x-consul-contenthash"]}
+
+
+@pytest.mark.parametrize(
+    ("body", "status", "text"),
+    [
+        (b"", 400, "Request decode failed: EOF"),
+        (b"null", 400, "Missing service name"),
+        ({"ID": "x"}, 400, "Missing service name"),
+        ({"Name": "x", "Foo": 1}, 400, 'Request decode failed: json: unknown field "Foo"'),
+        ({"Name": "x", "Namespace": "team"}, 400, 'Request decode failed: json: unknown field "Namespace"'),
+        ({"Name": "x", "Port": "80"}, 400, "Request decode failed: json: cannot unmarshal"),
+        ({"Name": "x", "Address": "::"}, 400, "Invalid service address"),
+        ({"Name": "x", "Weights": {"Passing": 0}}, 400, "Invalid Weights: Passing must be greater than 0"),
+        ({"Name": "x", "Weights": {"Passing": 70_000}}, 400, "Invalid Weights: DNS Weight must be between 0 and 65535"),
+        ({"Name": "x", "Meta": {"consul-x": ""}}, 400, "Invalid Service Meta: Couldn't load metadata pair"),
+        ({"Name": "x", "Check": {"HTTP": "http://h/"}}, 400, "Invalid check: Interval must be > 0"),
+        ({"Name": "x", "Check": {"TTL": "1s", "Interval": "1s"}}, 400, "Invalid check: Interval and TTL cannot both"),
+        ({"Name": "x", "Check": {"TTL": "1s", "Status": "bogus"}}, 400, "Status for checks must"),
+        ({"Name": "x", "Check": {"TTL": "1s", "success_before_passing": 1}}, 400, "Request decode failed"),
+        (
+            {"Name": "x", "Check": {"Args": ["true"], "Interval": "1s"}},
+            500,
+            "Scripts are disabled on this agent from remote calls; to enable, configure 'enable_script_checks'",
+        ),
+    ],
+)
+async def test_wrong_registrations_are_refused_in_consuls_words(
+    served: Served, body: object, status: int, text: str
+) -> None:
+    got = await served.put("/v1/agent/service/register", body)
+    assert (got.status, got.text[: len(text)]) == (status, text)
+    assert (await served.get(SERVICES)).json == {}
+
+
+async def test_a_tagged_address_must_be_of_the_family_in_its_name(served: Served) -> None:
+    for name, address, status in (("lan_ipv4", "::1", 500), ("wan_ipv4", "h", 500), ("lan_ipv6", "::1", 200)):
+        got = await served.put(
+            "/v1/agent/service/register", {"Name": "x", "TaggedAddresses": {name: {"Address": address}}}
+        )
+        assert got.status == status
+        assert got.text == (f'Service tagged address "{name}" must be a valid ipv4 address' if status == 500 else "")
+
+
+async def test_checks_of_a_service_stay_unless_they_are_to_be_replaced() -> None:
+    served = await registered({"Name": "web", "Checks": [{"TTL": "1m"}, {"CheckID": "own", "TTL": "1m"}]})
+    assert set((await served.get(CHECKS)).json) == {"service:web:1", "own"}
+    await served.put("/v1/agent/service/register", {"Name": "web", "Check": {"CheckID": "new", "TTL": "1m"}})
+    assert set((await served.get(CHECKS)).json) == {"service:web:1", "own", "new"}
+    await served.put("/v1/agent/service/register?replace-existing-checks=true", {"Name": "web", "Check": {"TTL": "1m"}})
+    assert set((await served.get(CHECKS)).json) == {"service:web"}
+
+
+async def test_maintenance_ends_with_the_checks_that_are_replaced() -> None:
+    served = await registered({"Name": "web"}, {"Name": "db"})
+    for name in ("web", "db"):
+        await served.put(f"/v1/agent/service/maintenance/{name}?enable=true")
+    await served.put("/v1/agent/service/register", {"Name": "web"})
+    assert set((await served.get(CHECKS)).json) == {"_service_maintenance:db", "_service_maintenance:web"}
+    await served.put("/v1/agent/service/register?replace-existing-checks=true", {"Name": "web"})
+    assert set((await served.get(CHECKS)).json) == {"_service_maintenance:db"}
+
+
+async def test_a_check_that_moves_to_another_service_keeps_its_result() -> None:
+    served = await registered({"Name": "web", "Check": {"CheckID": "c", "TTL": "1m"}}, {"Name": "db"})
+    await served.put("/v1/agent/check/warn/c?note=slow")
+    await served.put("/v1/agent/check/register", {"ID": "c", "Name": "c", "TTL": "1m", "ServiceID": "db"})
+    (found,) = (await served.get(CHECKS)).json.values()
+    assert (found["ServiceID"], found["Status"], found["Output"]) == ("db", "warning", "slow")
+
+
+async def test_services_that_choose_the_same_id_have_a_check_each() -> None:
+    check = {"Check": {"CheckID": "alive", "TTL": "1m"}}
+    again = {"ID": "w2", "Name": "web", "Check": {"CheckID": "alive", "TTL": "1m", "Status": "warning"}}
+    served = await registered({"Name": "web", "ID": "w1"} | check, again, {"Name": "db"} | check)
+
+    async def shown() -> dict[str, tuple[str, str]]:
+        return {key: (one["ServiceID"], one["Status"]) for key, one in (await served.get(CHECKS)).json.items()}
+
+    each = {"alive": ("w1", "critical"), "alive:w2": ("w2", "warning"), "alive:db": ("db", "critical")}
+    assert await shown() == each
+    await served.put("/v1/agent/service/register", again)
+    assert await shown() == each
+    assert (await served.put("/v1/agent/check/pass/alive")).status == 200
+    assert await shown() == {key: (owner, "passing") for key, (owner, _) in each.items()}
+    await served.put("/v1/agent/check/fail/alive:w2")
+    await served.put("/v1/agent/service/deregister/w1")
+    await served.put("/v1/agent/service/register", again)
+    assert await shown() == {"alive:w2": ("w2", "critical"), "alive:db": ("db", "passing")}
+    assert (await served.put("/v1/agent/check/warn/alive")).status == 200
+    assert await shown() == {"alive:w2": ("w2", "warning"), "alive:db": ("db", "warning")}
+    assert [(await served.put("/v1/agent/check/deregister/alive")).status for _ in range(3)] == [200, 200, 404]
+    assert await shown() == {}
+
+
+async def test_instances_that_register_the_same_check_by_itself_have_one_each() -> None:
+    served = await registered({"Name": "web", "ID": "w1"}, {"Name": "web", "ID": "w2"})
+    for instance in ("w1", "w2", "w1", "w2"):
+        await served.put("/v1/agent/check/register", {"Name": "alive", "TTL": "1m", "ServiceID": instance})
+    found = (await served.get(CHECKS)).json
+    assert {key: one["ServiceID"] for key, one in found.items()} == {"alive": "w1", "alive:w2": "w2"}
+
+
+async def test_a_service_takes_no_check_from_the_host(served: Served) -> None:
+    await served.put("/v1/agent/check/register", {"Name": "disk", "TTL": "1m"})
+    await served.put("/v1/agent/service/register", {"Name": "web", "Check": {"CheckID": "disk", "TTL": "1m"}})
+    found = (await served.get(CHECKS)).json
+    assert {key: one["ServiceID"] for key, one in found.items()} == {"disk": "", "disk:web": "web"}
+
+
+async def test_a_services_check_may_name_the_service_and_the_last_one_of_an_id_counts() -> None:
+    checks = [{"CheckID": "c", "TTL": "1m", "ServiceID": "any"}, {"CheckID": "c", "TTL": "2m", "Name": "last"}]
+    served = await registered({"Name": "web", "Check": {"service_id": "web"}, "Checks": checks})
+    found = (await served.get(CHECKS)).json
+    assert {name: (one["Name"], one["ServiceID"]) for name, one in found.items()} == {"c": ("last", "web")}
+
+
+async def test_a_number_that_is_no_port_counts_as_none() -> None:
+    tagged = {"a": {"Address": "h", "Port": -1}, "b": {"Address": "h", "Port": 1}}
+    served = await registered({"Name": "a", "Port": -1, "TaggedAddresses": tagged}, {"Name": "b", "Port": 70_000})
+    shown = (await served.get(SERVICES)).json
+    assert {one["Port"] for one in shown.values()} == {0}
+    assert {name: one["Port"] for name, one in shown["a"]["TaggedAddresses"].items()} == {"a": 0, "b": 1}
+
+
+async def test_lists_take_filters() -> None:
+    served = await registered({"Name": "web", "Port": 80, "Check": {"TTL": "1m"}}, {"Name": "db"})
+    assert set((await served.get(f"{SERVICES}?filter=Port+==+80")).json) == {"web"}
+    assert set((await served.get(f"{CHECKS}?filter=ServiceName+==+db")).json) == set()
+    assert len((await served.get("/v1/agent/members?filter=Name+==+here")).json) == 1
+    wrong = await served.get(f"{SERVICES}?filter=Port+==")
+    assert (wrong.status, wrong.text[:46]) == (400, "Failed to create boolean expression evaluator:")
+
+
+async def test_removing_a_service() -> None:
+    served = await registered({"Name": "a b/ü"})
+    assert (await served.put("/v1/agent/service/deregister/a%20b/%C3%BC")).status == 200
+    got = await served.put("/v1/agent/service/deregister/a%20b/%C3%BC")
+    assert (got.status, got.text[:18]) == (404, "Unknown service ID")
+    assert (await served.put("/v1/agent/service/deregister/")).status == 404
+
+
+async def test_waiting_until_a_service_changes() -> None:
+    served = await registered({"Name": "web"})
+    first = (await served.get("/v1/agent/service/web")).json["ContentHash"]
+    same = await served.get(f"/v1/agent/service/web?hash={first}&wait=10ms")
+    assert same.json["ContentHash"] == first
+    waiting = asyncio.ensure_future(served.get(f"/v1/agent/service/web?hash={first}&wait=1m"))
+    await asyncio.sleep(0.01)
+    await served.put("/v1/agent/service/register", {"Name": "other"})
+    await asyncio.sleep(0.01)
+    assert not waiting.done()
+    await served.put("/v1/agent/service/register", {"Name": "web", "Port": 81})
+    assert (await asyncio.wait_for(waiting, 30)).json["Port"] == 81
+
+
+# --- checks -----------------------------------------------------------------------------------------------------------
+
+
+async def test_a_service_reports_for_its_ttl_check() -> None:
+    served = await registered({"Name": "web", "Check": {"TTL": "1m"}})
+
+    async def state() -> tuple[str, str]:
+        shown = (await served.get(CHECKS)).json["service:web"]
+        return shown["Status"], shown["Output"]
+
+    assert await state() == ("critical", "")
+    for word, status in (("pass", "passing"), ("warn", "warning"), ("fail", "critical")):
+        assert (await served.put(f"/v1/agent/check/{word}/service:web?note=so%20so")).status == 200
+        assert await state() == (status, "so so")
+    await served.put("/v1/agent/check/update/service:web", {"Status": "passing", "Output": "fine"})
+    assert await state() == ("passing", "fine")
+    wrong = await served.put("/v1/agent/check/update/service:web", {"Status": "PASSING"})
+    assert (wrong.status, wrong.text) == (400, "Invalid check status: 'PASSING'")
+    long = await served.put("/v1/agent/check/update/service:web", {"Status": "critical", "Output": "x" * 100_000})
+    assert long.status == 200
+    status, output = await state()
+    assert (status, output) == ("critical", "x" * 4096 + " ... (captured 4096 of 100000 bytes)")
+
+
+async def test_a_check_that_is_there_keeps_its_status_when_it_is_registered_again() -> None:
+    served = await registered({"Name": "web", "Check": {"CheckID": "c", "TTL": "1m", "Status": "warning"}})
+    again = {"Name": "c", "TTL": "2m", "Status": "passing"}
+    await served.put("/v1/agent/service/register", {"Name": "web", "Check": {"CheckID": "c", "TTL": "1m"}})
+    assert (await served.get(CHECKS)).json["c"]["Status"] == "warning"
+    await served.put("/v1/agent/check/register", again)
+    assert (await served.get(CHECKS)).json["c"]["Status"] == "warning"
+    await served.put("/v1/agent/check/deregister/c")
+    await served.put("/v1/agent/check/register", again)
+    assert (await served.get(CHECKS)).json["c"]["Status"] == "passing"
+
+
+async def test_only_ttl_checks_are_reported_for() -> None:
+    served = await registered({"Name": "web", "Check": {"TCP": "127.0.0.1:1", "Interval": "1h"}})
+    got = await served.put("/v1/agent/check/pass/service:web")
+    assert (got.status, got.text) == (500, 'CheckID "service:web" does not have associated TTL')
+    assert (await served.put("/v1/agent/check/pass/none")).status == 404
+
+
+async def test_checks_by_themselves() -> None:
+    served = await registered({"Name": "web"})
+    assert (await served.put("/v1/agent/check/register", {"Name": "disk", "TTL": "1m"})).status == 200
+    of_service = {"Name": "deep", "ID": "d", "service_id": "web", "TTL": "1m", "Status": "passing", "Notes": "n"}
+    assert (await served.put("/v1/agent/check/register", of_service)).status == 200
+    shown = (await served.get(CHECKS)).json
+    assert {key: (one["ServiceName"], one["Status"]) for key, one in shown.items()} == {
+        "disk": ("", "critical"),
+        "d": ("web", "passing"),
+    }
+    for kind in ({"TTL": "1m"}, {"Args": ["true"], "Interval": "1m"}):
+        unknown = await served.put("/v1/agent/check/register", {"Name": "x", "ServiceID": "none", **kind})
+        assert (unknown.status, unknown.text) == (404, 'ServiceID "none" does not exist')
+    for check in ("disk", "d"):
+        assert (await served.put(f"/v1/agent/check/deregister/{check}")).status == 200
+    assert (await served.get(CHECKS)).json == {}
+
+
+# --- health and maintenance -------------------------------------------------------------------------------------------
+
+
+async def test_health_is_told_by_the_status_too() -> None:
+    served = await registered(
+        {"ID": "w1", "Name": "web", "Check": {"TTL": "1m", "Status": "passing"}},
+        {"ID": "w2", "Name": "web", "Check": {"TTL": "1m", "Status": "warning"}},
+        {"Name": "bare"},
+    )
+
+    async def health(target: str) -> tuple[int, str, str]:
+        got = await served.get(f"/v1/agent/health/service/{target}?format=text")
+        return got.status, got.headers["x-consul-reason"], got.text
+
+    assert await health("id/w1") == (200, "passing", "passing")
+    assert await health("id/w2") == (429, "warning", "warning")
+    assert await health("name/web") == (429, "warning", "warning")
+    assert await health("name/bare") == (200, "passing", "passing")
+    assert await health("name/none") == (404, "ServiceName none Not Found", "ServiceName none Not Found")
+    await served.put("/v1/agent/service/maintenance/w1?enable=true")
+    assert await health("name/web") == (503, "maintenance", "maintenance")
+    instances = (await served.get("/v1/agent/health/service/name/web")).json
+    assert [(one["Service"]["ID"], one["AggregatedStatus"]) for one in instances] == [
+        ("w1", "maintenance"),
+        ("w2", "warning"),
+    ]
+    absent = await served.get("/v1/agent/health/service/id/none")
+    assert (absent.status, absent.json["AggregatedStatus"]) == (404, "critical")
+
+
+async def test_maintenance_is_a_check_with_its_reason() -> None:
+    served = await registered({"Name": "web"})
+    for target, check in (
+        ("/v1/agent/maintenance", "_node_maintenance"),
+        ("/v1/agent/service/maintenance/web", "_service_maintenance:web"),
+    ):
+        assert (await served.put(target)).text == "Missing value for enable"
+        assert (await served.put(f"{target}?enable")).text == 'Invalid value for enable: ""'
+        assert (await served.put(f"{target}?enable=maybe")).text == 'Invalid value for enable: "maybe"'
+        await served.put(f"{target}?enable=true&reason=new%20disk")
+        shown = (await served.get(CHECKS)).json
+        assert (shown[check]["Status"], shown[check]["Notes"]) == ("critical", "new disk")
+        assert (await served.put(f"{target}?enable=false")).status == 200
+        assert (await served.get(CHECKS)).json == {}
+        await served.put(f"{target}?enable=true")
+        assert [(await served.put(f"/v1/agent/check/deregister/{check}")).status for _ in range(2)] == [200, 404]
+        assert (await served.get(CHECKS)).json == {}
+
+
+# --- the agent itself -------------------------------------------------------------------------------------------------
+
+
+async def test_what_it_tells_about_itself(served: Served) -> None:
+    told = (await served.get("/v1/agent/self")).json
+    assert (told["Config"]["NodeName"], told["Config"]["Datacenter"]) == ("here", "dc1")
+    tags = told["Member"]["Tags"]
+    assert (tags["role"], tags["segment"], tags["vsn"], tags["acls"]) == ("consul", "", "2", "0")
+    settings = told["DebugConfig"]
+    assert (settings["ConnectEnabled"], settings["EnableDebug"], settings["GRPCPort"]) == (False, False, -1)
+    assert (settings["DNSPort"], settings["DNSAddrs"]) == (8600, ["tcp://127.0.0.1:8600", "udp://127.0.0.1:8600"])
+    assert told["Stats"]["consul"]["leader_addr"] == "127.0.0.1:8300"
+    assert (told["Coord"]["Error"], len(told["Coord"]["Vec"])) == (1.5, 8)
+    host = (await served.get("/v1/agent/host")).json
+    assert host["Memory"]["total"] > 0
+
+
+async def test_without_servers_it_names_the_leader_it_knew(served: Served) -> None:
+    await served.get("/v1/agent/self")  # what the caller may do is known from now on
+    served.cluster.fault = TimedOutError("no answer")
+    assert (await served.get("/v1/agent/self")).json["Stats"]["consul"]["leader_addr"] == "10.0.0.1:8310"
+
+
+async def test_its_root_shows_that_it_is_here(served: Served) -> None:
+    got = await served.get("/")
+    assert (got.status, got.headers["location"]) == (301, "/ui/")
+    served.agent.page_enabled = False
+    assert (await served.get("/")).status == 200
+
+
+async def test_members_are_agents_and_servers(served: Served) -> None:
+    world = served.cluster.world
+    world.done(Register("gone", "10.0.0.2"))
+    world.done(SetNodeStatus(world.term, (NodeStatus("gone", "critical", ""),)))
+    world.done(Register("external", "10.0.0.3", checks=(CheckDefinition("c", "c"),)))
+    members = (await served.get("/v1/agent/members")).json
+    assert [(one["Name"], one["Tags"]["role"], one["Status"]) for one in members] == [
+        ("gone", "node", 4),
+        ("here", "consul", 1),
+    ]
+    assert [one["Name"] for one in (await served.get("/v1/agent/members?wan=1")).json] == ["here.dc1"]
+    assert (await served.get("/v1/agent/members?wan")).json == (await served.get("/v1/agent/members?segment=_all")).json
+    assert (await served.get("/v1/agent/members?segment=a")).status == 500
+    assert (await served.get("/v1/agent/members?segment=a&wan=1")).status == 400
+
+
+async def test_only_a_failed_node_is_forced_to_leave(served: Served) -> None:
+    world = served.cluster.world
+    world.done(Register("gone", "10.0.0.2"))
+    world.done(SetNodeStatus(world.term, (NodeStatus("gone", "critical", ""),)))
+    none = await served.put("/v1/agent/force-leave/none")
+    assert (none.status, none.text) == (500, "agent: No node found with name 'none'")
+    for node in ("gone", "here"):
+        assert (await served.put(f"/v1/agent/force-leave/{node}")).status == 200
+    assert [one["Name"] for one in (await served.get("/v1/agent/members")).json] == ["here"]
+
+
+async def test_reload_leave_and_join(served: Served) -> None:
+    assert (await served.put("/v1/agent/reload")).status == 200
+    served.agent.told.faults = "not reloaded: /etc/a.toml: it is empty"
+    wrong = await served.put("/v1/agent/reload")
+    assert (wrong.status, wrong.text) == (500, "not reloaded: /etc/a.toml: it is empty")
+    assert (await served.put("/v1/agent/leave")).status == 200
+    assert served.agent.told.told == ["reload", "reload", "leave"]
+    assert (await served.put("/v1/agent/join/10.0.0.1:8301")).status == 200
+    assert (await served.put("/v1/agent/join/10.0.0.77")).status == 500
+
+
+async def test_log_lines_come_as_a_stream(served: Served) -> None:
+    assert (await served.get("/v1/agent/monitor?loglevel=Bogus")).text == "Bad request: Unknown log level: Bogus"
+    request = Incoming("GET", b"/v1/agent/monitor", b"loglevel=warn&logjson")
+    reply = served.application.answer(request)
+    assert not isinstance(reply, Reply)
+    lines = cast(AsyncGenerator[bytes], (await reply).body)
+    assert await anext(lines) == b""  # the head of the reply goes out at once
+    logging.getLogger("test").info("not this")
+    logging.getLogger("test").warning("this", extra={"facts": {"port": 80}})
+    line = await asyncio.wait_for(anext(lines), 30)
+    assert json.loads(line) | {"@timestamp": ""} == {
+        "@level": "warn",
+        "@message": "this",
+        "@module": "test",
+        "@timestamp": "",
+        "port": 80,
+    }
+    await lines.aclose()
+    served.agent.told.log.close()
+
+
+# --- rights -----------------------------------------------------------------------------------------------------------
+
+
+def with_rights(served: Served, secret: str, rules: dict[str, Any]) -> dict[str, str]:
+    """Headers of a caller with these rules, once access control is on."""
+    world = served.cluster.world
+    if not world.machine.acl_enabled:
+        world.done(RaiseFeatureLevel(world.term, levels.SUPPORTED))
+        world.done(AclBootstrap("root", hashlib.sha256(b"root").digest()))
+    world.done(AclPutPolicy(secret, json.dumps(rules)))
+    world.done(AclPutToken(secret, hashlib.sha256(secret.encode()).digest(), (secret,)))
+    return {"X-Consul-Token": secret}
+
+
+async def test_what_may_not_be_seen_is_unknown() -> None:
+    served = await registered({"Name": "web", "Check": {"TTL": "1m"}}, {"Name": "db", "Check": {"TTL": "1m"}})
+    web = with_rights(served, "web", {"service": {"web": "write"}})
+    for method, path in (
+        ("GET", "service/{}"),
+        ("PUT", "service/deregister/{}"),
+        ("PUT", "service/maintenance/{}?enable=true"),
+        ("PUT", "check/pass/service:{}"),
+        ("PUT", "check/deregister/service:{}"),
+        ("GET", "health/service/id/{}"),
+    ):
+        hidden, absent = [await served.ask(method, "/v1/agent/" + path.format(name), {}, web) for name in ("db", "xx")]
+        assert (hidden.status, hidden.text.replace("db", "xx")) == (404, absent.text), path
+
+
+def denial(accessor: str, right: str) -> str:
+    permission, _, name = right.partition(" on ")
+    return f"Permission denied: token with AccessorID '{accessor}' lacks permission '{permission}' on \"{name}\""
+
+
+async def test_each_call_is_judged_by_the_callers_token() -> None:
+    served = await registered({"Name": "web", "Check": {"TTL": "1m"}}, {"Name": "db", "Check": {"TTL": "1m"}})
+    web = with_rights(served, "web", {"service": {"web": "write", "db": "read"}})
+    for method, target, body, right in (
+        ("PUT", "/v1/agent/service/register", {"Name": "db"}, "service:write on db"),
+        ("PUT", "/v1/agent/service/register", {"Name": "web", "ID": "db"}, "service:write on db"),
+        ("PUT", "/v1/agent/service/deregister/db", {}, "service:write on db"),
+        ("PUT", "/v1/agent/service/maintenance/db?enable=true", {}, "service:write on db"),
+        ("PUT", "/v1/agent/check/register", {"Name": "x", "TTL": "1m", "ServiceID": "db"}, "service:write on db"),
+        ("PUT", "/v1/agent/check/register", {"Name": "x", "TTL": "1m"}, "node:write on here"),
+        ("PUT", "/v1/agent/check/pass/service:db", {}, "service:write on db"),
+        ("PUT", "/v1/agent/check/deregister/service:db", {}, "service:write on db"),
+    ):
+        got = await served.ask(method, target, body, web)
+        assert (got.status, got.text) == (403, denial("web", right)), target
+    web = with_rights(served, "narrow", {"service": {"web": "write"}})
+    for target, visible in ((SERVICES, {"web"}), (CHECKS, {"service:web"}), ("/v1/agent/members", set())):
+        got = await served.ask("GET", target, headers=web)
+        assert (set(got.json), got.headers["x-consul-results-filtered-by-acls"]) == (visible, "true")
+        for others in ({}, {"X-Consul-Token": "root"}):
+            assert "x-consul-results-filtered-by-acls" not in (await served.ask("GET", target, headers=others)).headers
+    for name in ("db", "absent"):
+        assert (await served.ask("GET", f"/v1/agent/health/service/name/{name}", headers=web)).status == 403
+    assert (await served.ask("PUT", "/v1/agent/check/pass/service:web", headers=web)).status == 200
+    assert (await served.ask("PUT", "/v1/agent/service/deregister/web", headers=web)).status == 200
+
+
+async def test_a_checks_id_is_its_owners() -> None:
+    served = await registered(
+        {"Name": "db", "Check": {"CheckID": "db-alive", "TTL": "1m"}},
+        {"Name": "db", "ID": "db2", "Check": {"TTL": "1m"}},
+    )
+    await served.put("/v1/agent/check/register", {"Name": "disk", "TTL": "1m"})
+    before = (await served.get(CHECKS)).json
+    web = with_rights(served, "web", {"service": {"web": "write"}})
+    for check in ("db-alive", "service:db2", "disk"):
+        for checks in ({"Check": {"CheckID": check, "TTL": "1h"}}, {"Checks": [{"CheckID": check, "TTL": "1h"}]}):
+            got = await served.ask("PUT", "/v1/agent/service/register", {"Name": "web", **checks}, web)
+            assert (got.status, got.text) == (403, denial("web", f"service:write on {check}")), "no hidden name"
+    assert (await served.ask("GET", CHECKS, headers={"X-Consul-Token": "root"})).json == before
+    both = with_rights(served, "both", {"service": {"web": "write", "db": "write"}})
+    shared = {"Name": "web", "Check": {"CheckID": "db-alive", "TTL": "1h"}}
+    assert (await served.ask("PUT", "/v1/agent/service/register", shared, both)).status == 200
+    for caller, allowed in ((web, {"db-alive:web"}), (both, {"db-alive:web", "db-alive"})):
+        assert (await served.ask("PUT", "/v1/agent/check/pass/db-alive", headers=caller)).status == 200
+        found = (await served.ask("GET", CHECKS, headers={"X-Consul-Token": "root"})).json
+        assert {key for key, one in found.items() if one["Status"] == "passing"} == allowed
+    assert (await served.ask("PUT", "/v1/agent/check/deregister/db-alive", headers=web)).status == 200
+    left = (await served.ask("GET", CHECKS, headers={"X-Consul-Token": "root"})).json
+    assert found.keys() - left.keys() == {"db-alive:web"}
+
+
+async def test_a_check_whose_id_another_service_has_chosen() -> None:
+    """Whoever may write one service keeps no other from its checks."""
+    served = await registered({"Name": "db", "Check": {"CheckID": "service:web", "TTL": "1m"}})
+    web = with_rights(served, "web", {"service": {"web": "write"}})
+    got = await served.ask("PUT", "/v1/agent/service/register", {"Name": "web", "Check": {"TTL": "1m"}}, web)
+    assert got.status == 200
+    assert set((await served.ask("GET", CHECKS, headers=web)).json) == {"service:web:web"}
+
+
+async def test_no_id_with_the_services_own_behind_it_takes_a_check_from_another_service() -> None:
+    served = await registered({"Name": "db", "ID": "db:1", "Check": {"TTL": "1m"}})
+    before = (await served.get(CHECKS)).json
+    web = with_rights(served, "web", {"service": {"web": "write"}})
+    mine = {"Name": "web", "ID": "1", "Check": {"CheckID": "service:db", "TTL": "1h"}}
+    assert (await served.ask("PUT", "/v1/agent/service/register", mine, web)).status == 200
+    root = {"X-Consul-Token": "root"}
+    assert set((await served.ask("GET", CHECKS, headers=root)).json) == {*before, "service:db"}
+    other = {"Name": "web", "ID": "2", "Check": {"CheckID": "service:db", "TTL": "1h"}}
+    assert (await served.ask("PUT", "/v1/agent/service/register", other, web)).status == 200
+    assert (await served.ask("PUT", "/v1/agent/service/deregister/1", headers=web)).status == 200
+    assert (
+        await served.ask("PUT", "/v1/agent/check/register", {"Name": "service:db", "TTL": "1h"}, root)
+    ).status == 200
+    both_in_use = await served.ask("PUT", "/v1/agent/service/register", mine, root)
+    assert (both_in_use.status, both_in_use.text) == (409, "check ids service:db and service:db:1 are in use by others")
+    assert (await served.ask("GET", CHECKS, headers=root)).json["service:db:1"] == before["service:db:1"]
+
+
+@pytest.mark.parametrize(
+    ("path", "body"),
+    [
+        ("/v1/agent/service/register", {"Name": "web", "ID": "new"}),
+        ("/v1/agent/service/register", {"Name": "web", "Check": {"CheckID": "new", "TTL": "1h"}}),
+        ("/v1/agent/check/register", {"Name": "new", "TTL": "1h", "ServiceID": "web"}),
+        ("/v1/agent/check/register", {"Name": "other", "TTL": "1h", "ServiceID": "old"}),
+        ("/v1/agent/service/deregister/old", b""),
+        ("/v1/agent/service/maintenance/old?enable=true", b""),
+        ("/v1/agent/check/deregister/old", b""),
+        ("", RegisterService(ServiceDefinition("new", "web"))),
+        ("", RegisterService(ServiceDefinition("web", "web"), (CheckSpec(id="new", ttl_ms=60_000),))),
+        ("", DeregisterService("old")),
+        ("", SetMaintenance("old", "x")),
+    ],
+)
+async def test_rights_are_judged_by_what_is_there_when_a_change_takes_effect(
+    path: str, body: object, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Other registrations may have come before, while this one waited for the disk. Without a path: over the local socket."""
+    served = await registered({"Name": "web"}, {"Name": "web", "ID": "old", "Check": {"CheckID": "old", "TTL": "1h"}})
+    web = with_rights(served, "web", {"service": {"web": "write", "db": "read"}})
+    registrar = served.agent.registrar
+    change, registry = registrar.change, served.agent.registry
+
+    async def later(one: Change) -> None:
+        for name in ("new", "old"):
+            check = CheckSpec(id=name, ttl_ms=60_000)
+            await change(partial(register, definition=ServiceDefinition(name, "db"), specs=(check,)))
+        theirs.append(registry.registered)
+        await change(one)
+
+    theirs: list[Registrations] = []
+    monkeypatch.setattr(registrar, "change", later)
+    if path:
+        assert (await served.ask("PUT", path, body, web)).status == 403
+    else:
+        with pytest.raises(DeniedError):
+            await served.requests.ask(cast(LocalBody, body), web["X-Consul-Token"], 5.0)
+    assert [registry.registered] == theirs
+
+
+async def test_the_agents_own_token(served: Served) -> None:
+    off = await served.put("/v1/agent/token/default", {"Token": "t"})
+    assert (off.status, off.text) == (401, "ACL support disabled")
+    served.agent.acl_enabled = True
+    node = with_rights(served, "node", {"agent": {"here": "write"}})
+    assert (await served.ask("PUT", "/v1/agent/token/bogus", {"Token": "t"}, node)).status == 404
+    assert (await served.ask("PUT", "/v1/agent/token/default", {"Token": "t"}, node)).status == 200
+    assert (await served.put("/v1/agent/token/default", {"Token": "t"})).status == 403
+    assert served.agent.told.told == ["default token t"]
+
+
+async def test_the_catalog_has_it_when_the_answer_comes(served: Served) -> None:
+    steps = [
+        ("service/register", {"Name": "web", "Check": {"TTL": "10s"}}),
+        ("check/pass/service:web", None),
+        ("service/maintenance/web?enable=true", None),
+        ("check/deregister/service:web", None),
+        ("service/deregister/web", None),
+        ("maintenance?enable=false", None),
+    ]
+    for number, (path, body) in enumerate(steps, 1):
+        assert (await served.put(f"/v1/agent/{path}", body or b"")).status == 200
+        assert served.agent.syncer.pushes == number

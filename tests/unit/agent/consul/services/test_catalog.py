@@ -1,0 +1,501 @@
+"""/v1/catalog, /v1/health and /v1/coordinate over a real state."""
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from coordd.messages.command import AclBootstrap, AclPutPolicy, AclPutToken, NodeStatus, Register, SetNodeStatus
+from coordd.messages.validation import MAX_OUTPUT
+from coordd.services.server_instances import CONSUL_VERSION
+from coordd_agent.catalog.locality import Location
+from tests.unit.agent.consul.served import Served
+from tests.unit.agent.fakes import eventually
+
+ID = "aaaaaaaa-0000-0000-0000-000000000001"
+EXTERNAL = {
+    "Node": "ext-1",
+    "Address": "10.9.0.1",
+    "ID": ID,
+    "NodeMeta": {"rack": "r1"},
+    "TaggedAddresses": {"wan": "192.0.2.1"},
+    "Service": {
+        "ID": "web-1",
+        "Service": "web",
+        "Tags": ["v1", "Blue"],
+        "Port": 80,
+        "Weights": {"Passing": 5, "Warning": 2},
+        "TaggedAddresses": {"wan": {"Address": "192.0.2.9", "Port": 8080}},
+    },
+    "Checks": [
+        {"CheckID": "tcp", "ServiceID": "web-1", "Status": "passing", "Definition": {"TCP": "x:80", "Interval": "90s"}},
+        {"CheckID": "disk", "Name": "Disk", "Status": "passing"},
+    ],
+}
+SECOND = {"Node": "ext-2", "Address": "10.9.0.2", "Service": {"Service": "web", "Tags": ["v2"]}}
+
+
+@pytest.fixture
+async def filled(served: Served) -> Served:
+    for body in (EXTERNAL, SECOND):
+        assert (await served.put("/v1/catalog/register", body)).json is True
+    return served
+
+
+def without_indexes(document: dict[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in document.items() if name not in ("CreateIndex", "ModifyIndex")}
+
+
+async def test_a_service_as_the_catalog_shows_it(filled: Served) -> None:
+    (first, second) = (await filled.get("/v1/catalog/service/WEB")).json
+    assert without_indexes(first) == {
+        "ID": ID,
+        "Node": "ext-1",
+        "Address": "10.9.0.1",
+        "Datacenter": "dc1",
+        "TaggedAddresses": {"wan": "192.0.2.1"},
+        "NodeMeta": {"rack": "r1"},
+        "ServiceKind": "",
+        "ServiceID": "web-1",
+        "ServiceName": "web",
+        "ServiceTags": ["v1", "Blue"],
+        "ServiceAddress": "",
+        "ServiceWeights": {"Passing": 5, "Warning": 2},
+        "ServiceMeta": {},
+        "ServicePort": 80,
+        "ServiceSocketPath": "",
+        "ServiceEnableTagOverride": False,
+        "ServiceProxy": {"Mode": "", "MeshGateway": {}, "Expose": {}},
+        "ServiceConnect": {},
+        "ServiceTaggedAddresses": {"wan": {"Address": "192.0.2.9", "Port": 8080}},
+    }
+    assert (second["ServiceID"], second["NodeMeta"], second["TaggedAddresses"]) == ("web", None, None)
+
+
+@pytest.mark.parametrize(
+    ("given", "shown"),
+    [
+        ({"Weights": {"Passing": 5}}, {"Passing": 5, "Warning": 0}),
+        ({"Weights": {"Passing": 0, "Warning": 5}}, {"Passing": 1, "Warning": 1}),
+        ({"Weights": {"Passing": 70_000, "Warning": 5}, "Port": -1}, {"Passing": 1, "Warning": 1}),
+    ],
+)
+async def test_impossible_weights_and_ports_of_an_external_service_are_passed_over(
+    served: Served, given: dict[str, object], shown: dict[str, int]
+) -> None:
+    body = {"Node": "ext", "Address": "10.0.0.1", "Service": {"Service": "a", **given}}
+    assert (await served.put("/v1/catalog/register", body)).json is True
+    (found,) = (await served.get("/v1/catalog/service/a")).json
+    assert (found["ServiceWeights"], found["ServicePort"]) == (shown, 0)
+
+
+async def test_an_impossible_port_of_a_tagged_address_is_passed_over(served: Served) -> None:
+    service = {"Service": "a", "TaggedAddresses": {"x": {"Address": "here", "Port": -1}}}
+    assert (await served.put("/v1/catalog/register", {"Node": "ext", "Address": "1", "Service": service})).json is True
+    (found,) = (await served.get("/v1/catalog/service/a")).json
+    assert found["ServiceTaggedAddresses"] == {"x": {"Address": "here", "Port": 0}}
+
+
+@pytest.mark.parametrize(
+    ("here", "query", "order"),
+    [
+        (Location(), "", "abcd"),
+        (Location(zone="2", region="eu"), "", "cbad"),
+        (Location(region="us"), "", "dabc"),
+        (Location(zone="2", region="eu"), "?near=a", "abcd"),
+        (Location(zone="2", region="eu"), "?filter=Service.Locality.Region+==+eu", "cb"),
+    ],
+)
+async def test_health_answers_put_near_instances_first(served: Served, here: Location, query: str, order: str) -> None:
+    served.agent.here = here
+    places: dict[str, dict[str, str]] = {
+        "a": {},
+        "b": {"Region": "eu", "Zone": "1"},
+        "c": {"Region": "eu", "Zone": "2"},
+        "d": {"Region": "us", "Zone": "2"},
+    }
+    for name, place in places.items():
+        body = {"Node": name, "Address": "10.0.0.1", "Service": {"Service": "web", "Locality": place}}
+        assert (await served.put("/v1/catalog/register", body)).json is True
+    found = (await served.get(f"/v1/health/service/web{query}")).json
+    assert "".join(one["Node"]["Node"] for one in found) == order
+
+
+async def test_a_node_may_have_a_place() -> None:
+    served, place = Served(), {"Region": "eu", "Zone": "a"}
+    assert (await served.put("/v1/catalog/register", {"Node": "x", "Address": "1", "Locality": place})).json is True
+    (found,) = (await served.get("/v1/catalog/nodes?filter=Locality.Zone+==+a")).json
+    assert found["Locality"] == place
+    change = [{"Node": {"Verb": "set", "Node": {"Node": "x", "Address": "1", "Locality": {"Region": "us"}}}}]
+    assert (await served.put("/v1/txn", change)).json["Results"][0]["Node"]["Locality"] == {"Region": "us"}
+
+
+async def test_a_service_may_have_a_socket_and_a_place() -> None:
+    served, place = Served(), {"Region": "eu", "Zone": "a"}
+    body = {"Node": "x", "Address": "1", "Service": {"Service": "a", "SocketPath": "/run/a", "Locality": place}}
+    assert (await served.put("/v1/catalog/register", body)).json is True
+    (found,) = (await served.get("/v1/catalog/service/a?filter=ServiceSocketPath+!=+``")).json
+    assert (found["ServiceSocketPath"], found["ServiceLocality"]) == ("/run/a", place)
+    found = (await served.get("/v1/catalog/node/x")).json["Services"]["a"]
+    assert (found["SocketPath"], found["Locality"]) == ("/run/a", place)
+
+
+@pytest.mark.parametrize(
+    ("definition", "kind"),
+    [
+        ({"TCP": "x:1", "Interval": "5s"}, "tcp"),
+        ({"HTTP": "http://x", "GRPC": "x:1", "Interval": "5s"}, "grpc"),
+        ({"HTTP": "http://x"}, ""),
+        ({"TTL": "5s"}, "ttl"),
+        ({"AliasService": "a"}, "alias"),
+        ({"ScriptArgs": ["x"]}, "script"),
+        ({"ScriptArgs": ["x"], "DockerContainerID": "c"}, "docker"),
+        ({}, ""),
+    ],
+)
+async def test_the_type_of_a_check_follows_from_its_definition(
+    served: Served, definition: dict[str, object], kind: str
+) -> None:
+    for name, given, shown in (("a", "", kind), ("b", "mine", "mine")):
+        check = {"Name": name, "Type": given, "Definition": definition}
+        assert (await served.put("/v1/catalog/register", {"Node": "x", "Address": "1", "Check": check})).json is True
+        assert (await served.get(f"/v1/health/node/x?filter=Name=={name}")).json[0]["Type"] == shown
+
+
+async def test_a_definition_of_a_check_may_have_fields_that_nobody_knows(served: Served) -> None:
+    check = {"Name": "a", "Definition": {"TCP": "x:1", "IntervalDuration": "5s"}}
+    assert (await served.put("/v1/catalog/register", {"Node": "x", "Address": "1", "Check": check})).json is True
+    (found,) = (await served.get("/v1/health/node/x")).json
+    assert found["Definition"] == {"TCP": "x:1"}
+
+
+async def test_of_one_check_that_is_given_twice_the_last_counts(served: Served) -> None:
+    checks = [{"CheckID": "a", "Definition": {"TCP": "x:1"}}, {"CheckID": "a", "Status": "passing"}]
+    assert (await served.put("/v1/catalog/register", {"Node": "n", "Address": "h", "Checks": checks})).status == 200
+    (found,) = (await served.get("/v1/health/node/n")).json
+    assert (found["Status"], found["Definition"]) == ("passing", {})
+
+
+async def test_a_long_output_is_cut(served: Served) -> None:
+    check = {"CheckID": "c", "Output": "x" * 20_000}
+    assert (await served.put("/v1/catalog/register", {"Node": "x", "Address": "1", "Check": check})).json is True
+    assert len((await served.get("/v1/health/node/x")).json[0]["Output"]) == MAX_OUTPUT
+
+
+async def test_health_shows_the_nodes_checks_first(filled: Served) -> None:
+    entry = (await filled.get("/v1/health/service/web")).json[0]
+    assert [check["CheckID"] for check in entry["Checks"]] == ["disk", "tcp"]
+    assert entry["Checks"][1]["Definition"] == {"TCP": "x:80", "Interval": "1m30s"}
+    assert entry["Service"]["Meta"] is None
+    assert "Port" not in (await filled.get("/v1/health/service/web")).json[1]["Service"]
+
+
+@pytest.mark.parametrize(
+    ("query", "nodes"),
+    [
+        ("", ["ext-1", "ext-2"]),
+        ("?tag=V1&tag=blue", ["ext-1"]),
+        ("?tag=v1&tag=v2", []),
+        ("?tag=", []),
+        ("?peer=elsewhere", []),
+        ("?node-meta=rack:r1", ["ext-1"]),
+        ("?node-meta=rack", []),
+        ("?node-meta=", []),
+        ("?filter=NodeMeta.rack+!=+r1", ["ext-2"]),
+        ("?near=ext-2", ["ext-2", "ext-1"]),
+        ("?near=nobody", ["ext-1", "ext-2"]),
+    ],
+)
+async def test_which_instances_and_in_which_order(filled: Served, query: str, nodes: list[str]) -> None:
+    for node, place in (("ext-1", 9.0), ("ext-2", 0.1)):
+        coord = {"Vec": [place] * 8, "Error": 1.5, "Height": 0.001}
+        assert (await filled.put("/v1/coordinate/update", {"Node": node, "Coord": coord})).status == 200
+    assert [one["Node"] for one in (await filled.get(f"/v1/catalog/service/web{query}")).json] == nodes
+    health = query.replace("NodeMeta", "Node.Meta")
+    assert [one["Node"]["Node"] for one in (await filled.get(f"/v1/health/service/web{health}")).json] == nodes
+
+
+@pytest.mark.parametrize("passing", ["passing", "passing=true", "passing=1"])
+async def test_only_passing(filled: Served, passing: str) -> None:
+    await filled.put("/v1/catalog/register", {**SECOND, "Check": {"CheckID": "c", "Status": "made up"}})
+    assert [one["Node"]["Node"] for one in (await filled.get(f"/v1/health/service/web?{passing}")).json] == ["ext-1"]
+    assert len((await filled.get("/v1/health/service/web?passing=false")).json) == 2
+    for kind in ("service", "connect", "ingress"):
+        wrong = await filled.get(f"/v1/health/{kind}/web?passing=yes")
+        assert (wrong.status, wrong.text) == (400, "Invalid value for ?passing")
+        assert wrong.headers["x-consul-knownleader"] == "true"
+
+
+@pytest.mark.parametrize(
+    ("status", "shown"), [("", "critical"), ("critical", "critical"), ("Passing", "warning"), ("up", "warning")]
+)
+async def test_an_instance_with_a_status_that_consul_does_not_define_is_left_out_for_passing_alone(
+    served: Served, status: str, shown: str
+) -> None:
+    check = {"Name": "c", "ServiceID": "web", "Status": status}
+    body = {"Node": "x", "Address": "10.0.0.9", "Service": {"Service": "web"}, "Check": check}
+    assert (await served.put("/v1/catalog/register", body)).status == 200
+    assert [one["Status"] for one in (await served.get("/v1/health/checks/web")).json] == [shown]
+    assert (await served.get("/v1/health/service/web?passing")).json == []
+
+
+async def test_instances_in_an_order_come_from_no_stream(filled: Served) -> None:
+    for query, backend in (("", "blocking-query"), ("?cached", "streaming"), ("?cached&near=_agent", "blocking-query")):
+        got = await filled.get(f"/v1/health/service/web{query}")
+        assert got.headers["x-consul-query-backend"] == backend
+
+
+async def test_one_node_by_name_or_id(filled: Served) -> None:
+    for name in ("ext-1", "EXT-1", ID, ID.upper(), ID[:8], ID[:13]):
+        found = (await filled.get(f"/v1/catalog/node/{name}")).json
+        assert (found["Node"]["Node"], list(found["Services"])) == ("ext-1", ["web-1"])
+    assert (await filled.get("/v1/catalog/node/ext-1?filter=Port+==+1")).json["Services"] == {}
+    assert (await filled.get("/v1/catalog/node-services/ext-1")).json["Services"][0]["ID"] == "web-1"
+    assert (await filled.get("/v1/catalog/node/nobody")).json is None
+    assert (await filled.get(f"/v1/catalog/node/{ID[:7]}")).json is None
+    assert (await filled.get("/v1/catalog/node-services/nobody")).json == {"Node": None, "Services": None}
+
+
+async def test_a_node_without_services_has_no_list_of_them_unless_it_is_filtered(served: Served) -> None:
+    assert (await served.put("/v1/catalog/register", {"Node": "bare", "Address": "1"})).json is True
+    for query, services in (("", None), ("?filter=Port+==+1", [])):
+        found = (await served.get(f"/v1/catalog/node-services/bare{query}")).json
+        assert (found["Node"]["Node"], found["Services"]) == ("bare", services)
+
+
+async def test_ids_are_the_same_in_any_case_of_their_letters(filled: Served) -> None:
+
+    async def register(**body: object) -> None:
+        assert (await filled.put("/v1/catalog/register", {"Node": "EXT-1", "Address": "10.9.0.1", **body})).json is True
+
+    async def ids(kind: str) -> list[str]:
+        path, name = {"service": ("catalog/node-services", "ID"), "check": ("health/node", "CheckID")}[kind]
+        found = (await filled.get(f"/v1/{path}/ext-1")).json
+        return [one[name] for one in (found["Services"] or () if kind == "service" else found)]
+
+    await register(Service={"ID": "WEB-1", "Service": "web", "Port": 81, "Connect": {"Native": True}})
+    assert await ids("service") == ["web-1"]
+    (found,) = (await filled.get("/v1/catalog/connect/web")).json
+    assert (found["ServicePort"], found["ServiceConnect"]) == (81, {"Native": True})
+    await register(Check={"CheckID": "TCP", "ServiceID": "Web-1", "Status": "critical", "Definition": {"TCP": "y:80"}})
+    assert await ids("check") == ["disk", "tcp"]
+    (found,) = (await filled.get("/v1/health/checks/web")).json
+    assert (found["ServiceID"], found["Status"], found["Definition"]) == ("web-1", "critical", {"TCP": "y:80"})
+    await register(Service={"Service": "DB"}, Check={"Name": "up", "ServiceID": "db"})
+    assert (await filled.get("/v1/health/checks/db")).json[0]["ServiceID"] == "DB"
+    for kind, given, left in (("check", "TCP", ["disk", "up"]), ("service", "WEB-1", ["DB"])):
+        body = {"Node": "Ext-1", f"{kind.capitalize()}ID": given}
+        assert (await filled.put("/v1/catalog/deregister", body)).json is True
+        assert await ids(kind) == left
+
+
+async def test_instances_on_a_node_are_in_the_order_of_their_ids_in_lower_case(served: Served) -> None:
+    for name in ("B", "c", "a"):
+        body = {"Node": "x", "Address": "1", "Service": {"ID": name, "Service": "web"}}
+        assert (await served.put("/v1/catalog/register", body)).json is True
+    ids = ["a", "B", "c"]
+    assert list((await served.get("/v1/catalog/node/x")).json["Services"]) == ids
+    assert [one["ServiceID"] for one in (await served.get("/v1/catalog/service/web")).json] == ids
+    assert [one["Service"]["ID"] for one in (await served.get("/v1/health/service/web")).json] == ids
+
+
+async def test_a_part_of_an_id_means_one_node_or_none(filled: Served) -> None:
+    for name, node_id in (("ext-3", f"{ID[:-1]}2"), (ID[:8], f"{'b' * 8}{ID[8:]}")):
+        assert (await filled.put("/v1/catalog/register", {"Node": name, "Address": "x", "ID": node_id})).status == 200
+    assert (await filled.get(f"/v1/catalog/node/{ID[:13]}")).json is None
+    assert (await filled.get(f"/v1/catalog/node/{ID[:8]}")).json["Node"]["Node"] == ID[:8]
+
+
+async def test_names_are_in_order_whatever_their_case(filled: Served) -> None:
+    body = {
+        "Node": "Ext-3",
+        "Address": "x",
+        "Service": {"Service": "web"},
+        "Check": {"CheckID": "c", "ServiceID": "web"},
+    }
+    assert (await filled.put("/v1/catalog/register", body)).status == 200
+    for path in ("catalog/nodes", "catalog/service/web"):
+        assert [one["Node"] for one in (await filled.get(f"/v1/{path}")).json][:3] == ["ext-1", "ext-2", "Ext-3"]
+    nodes = [one["Node"] for one in (await filled.get("/v1/health/state/any")).json]
+    assert nodes == sorted(nodes, key=str.lower)
+
+
+async def test_lists_of_checks(filled: Served) -> None:
+
+    async def ids(target: str) -> list[str]:
+        return [one["CheckID"] for one in (await filled.get(target)).json]
+
+    assert await ids("/v1/health/node/ext-1") == ["disk", "tcp"]
+    assert await ids("/v1/health/node/ext-1?node-meta=rack:r2") == ["disk", "tcp"]
+    assert await ids("/v1/health/checks/web") == ["tcp"]
+    assert await ids("/v1/health/checks/web?node-meta=rack:r2") == []
+    assert await ids("/v1/health/state/any") == ["disk", "tcp", "serfHealth"]
+    assert await ids("/v1/health/state/passing?node-meta=rack:r1") == ["disk", "tcp"]
+    assert await ids("/v1/health/state/any?filter=ServiceName+==+web") == ["tcp"]
+    assert await ids("/v1/health/state/ANY") == []
+
+
+@pytest.mark.parametrize("path", ["health/state/any", "health/checks/web"])
+async def test_who_waits_is_told_of_a_node_that_came_meanwhile(filled: Served, path: str) -> None:
+    target = f"/v1/{path}?node-meta=rack:r1"
+    before = await filled.get(target)
+    waiting = asyncio.create_task(filled.get(f"{target}&index={before.index}&wait=1m"))
+    await eventually(lambda: len(filled.cluster.subscribed) == 2)
+    new = {**EXTERNAL, "Node": "ext-9", "ID": ""}
+    assert (await filled.put("/v1/catalog/register", new)).json is True
+    assert len((await asyncio.wait_for(waiting, 30)).json) > len(before.json)
+
+
+async def test_the_servers_are_a_service(filled: Served) -> None:
+    """On a node that has an agent at the server's address, or else on one of their own."""
+    assert (await filled.get("/v1/catalog/services")).json == {"consul": [], "web": ["Blue", "v1", "v2"]}
+    assert (await filled.get("/v1/catalog/services?node-meta=rack:r1")).json == {"web": ["Blue", "v1"]}
+    assert (await filled.get("/v1/catalog/services?filter=v2+in+ServiceTags")).json == {"web": ["v2"]}
+    (entry,) = (await filled.get("/v1/catalog/service/consul")).json
+    assert (entry["Node"], entry["Address"], entry["ServicePort"]) == ("here", "10.0.0.1", 8310)
+    assert (entry["ServiceMeta"]["version"], entry["ServiceMeta"]["non_voter"]) == (CONSUL_VERSION, "false")
+    assert list((await filled.get("/v1/catalog/node/here")).json["Services"]) == ["consul"]
+    await filled.put("/v1/catalog/deregister", {"Node": "here"})
+    (entry,) = (await filled.get("/v1/health/service/consul")).json
+    await filled.ask("POST", "/v1/query", {"Name": "q", "Service": {"Service": "Consul"}})
+    assert (await filled.get("/v1/query/q/execute")).json["Nodes"] == [entry]
+    assert (entry["Node"]["Node"], entry["Checks"]) == ("here", [])
+
+
+async def test_each_spelling_of_a_name_has_its_own_tags(filled: Served) -> None:
+    await filled.put("/v1/catalog/register", {**SECOND, "Service": {"ID": "x", "Service": "Web", "Tags": ["v3"]}})
+    for query in ("", "?filter=ServiceName+!=+consul"):
+        found = (await filled.get(f"/v1/catalog/services{query}")).json
+        assert {name: found.get(name) for name in ("Web", "web")} == {"Web": ["v3"], "web": ["Blue", "v1", "v2"]}
+
+
+async def test_removal_tells_what_is_absent_from_what_is_forbidden(filled: Served) -> None:
+    world = filled.cluster.world
+    world.done(AclBootstrap("root", b"\2" * 32))
+    world.done(AclPutPolicy("see", '{"node_prefix": {"": "read"}, "service_prefix": {"": "read"}}'))
+    world.done(AclPutToken("anonymous", b"", ("see",)))
+    for what, status, text in (
+        ({"ServiceID": "web-1"}, 403, "lacks permission 'service:write'"),
+        ({"ServiceID": "x"}, 404, "Unknown service 'x'"),
+        ({"CheckID": "x"}, 404, "Unknown check 'x'"),
+        ({}, 403, "lacks permission 'node:write'"),
+    ):
+        got = await filled.put("/v1/catalog/deregister", {"Node": "ext-1"} | what)
+        assert (got.status, text in got.text) == (status, True)
+
+
+async def test_services_in_the_mesh(filled: Served) -> None:
+    config = {"DestinationServiceName": "web", "Upstreams": [{"DestinationName": "db", "LocalBindPort": 5}]}
+    proxy = {"Service": "p", "Kind": "connect-proxy", "Port": 99, "Proxy": config}
+    await filled.put("/v1/catalog/register", {"Node": "ext-1", "SkipNodeUpdate": True, "Service": proxy})
+    (found,) = (await filled.get("/v1/catalog/connect/web")).json
+    assert (found["ServiceName"], found["ServiceKind"]) == ("p", "connect-proxy")
+    assert found["ServiceProxy"]["DestinationServiceName"] == "web"
+    assert len((await filled.get("/v1/health/connect/web")).json) == 1
+    for path, left in (
+        ("catalog/connect/web?filter=ServiceProxy.Upstreams.LocalBindPort+==+5", 1),
+        ("health/connect/web?filter=Service.Proxy.Upstreams+is+empty", 0),
+    ):
+        assert len((await filled.get(f"/v1/{path}")).json) == left
+    assert (await filled.get("/v1/health/ingress/web")).json == []
+
+
+@pytest.mark.parametrize(
+    ("body", "text"),
+    [
+        (b"", "Request decode failed: EOF"),
+        ({}, "Must provide node"),
+        ({"Node": "x"}, "Must provide address if SkipNodeUpdate is not set"),
+        ({"Node": "x", "ID": "x"}, "Bad node ID: uuid string is wrong length"),
+        ({"Node": "x", "Address": "1", "Datacenter": "dc2"}, "No path to datacenter"),
+        ({"Node": "x", "Address": "1", "Foo": 1}, 'Request decode failed: json: unknown field "Foo"'),
+        ({"Node": "x", "Address": "1", "Service": {"ID": "x"}}, "Must provide service name with ID"),
+        (
+            {"Node": "x", "Address": "1", "Service": {"Service": "x", "Address": "::"}, "Check": {"Node": "y"}},
+            "Invalid service address",
+        ),
+        ({"Node": "x", "Address": "1", "Check": {"Node": "y"}}, 'check node "y" does not match node "x"'),
+        (
+            {"Node": 5},
+            "Request decode failed: json: cannot unmarshal number into Go struct field RegisterRequest.Node of type string",
+        ),
+        (
+            {"Service": {"Tags": 5}},
+            "Request decode failed: json: cannot unmarshal number into Go struct field NodeService.Service.Tags of type []string",
+        ),
+        *(
+            ({"Node": "x", "Address": "1", **peer}, "cannot register requests with PeerName in them")
+            for peer in ({"PeerName": "y"}, {"Service": {"Service": "x", "PeerName": "y"}})
+        ),
+    ],
+)
+async def test_registrations_that_are_refused(body: object, text: str) -> None:
+    got = await Served().put("/v1/catalog/register", body)
+    assert got.status >= 400
+    assert got.text == text
+
+
+@pytest.mark.parametrize(
+    ("service", "faults"),
+    [
+        (
+            {"Kind": "connect-proxy"},
+            ["Proxy.DestinationServiceName must be non-empty", "Port or SocketPath must be set"],
+        ),
+        ({"Kind": "connect-proxy", "Port": 1, "Proxy": {"DestinationServiceName": "*"}}, ["must not be a wildcard"]),
+        ({"Kind": "mesh-gateway"}, ["Port must be non-zero for a mesh-gateway"]),
+    ],
+)
+async def test_proxies_that_could_not_be_reached_are_refused(service: dict[str, Any], faults: list[str]) -> None:
+    body = {"Node": "x", "Address": "1", "Service": {"Service": "p", **service}}
+    first, *lines = (await Served().put("/v1/catalog/register", body)).text.rstrip().split("\n")
+    assert first == f"{len(faults)} error{'s' * (len(faults) > 1)} occurred:"
+    assert all(fault in line for fault, line in zip(faults, lines, strict=True))
+
+
+async def test_a_node_without_an_agent_may_get_another_id(filled: Served) -> None:
+    other = {**EXTERNAL, "ID": ID.replace("1", "2")}
+    assert (await filled.put("/v1/catalog/register", other)).json is True
+    assert (await filled.get("/v1/catalog/node/ext-1")).json["Node"]["ID"] == other["ID"]
+    world = filled.cluster.world
+    world.done(Register("here", "10.0.0.1", "id-1"))
+    world.done(SetNodeStatus(world.term, (NodeStatus("here", "passing"),)))
+    got = await filled.put("/v1/catalog/register", {"Node": "here", "Address": "10.0.0.2", "ID": ID.replace("1", "3")})
+    assert (got.status, "is reserved by node id-1" in got.text) == (500, True)
+
+
+async def test_removal(filled: Served) -> None:
+    assert (await filled.put("/v1/catalog/deregister", {})).text == "Must provide node"
+    for body in ({"Node": "ext-1", "ServiceID": "web-1"}, {"Node": "EXT-2"}, {"Node": "nobody"}):
+        assert (await filled.put("/v1/catalog/deregister?dc=only-the-body-counts", body)).json is True
+    assert (await filled.get("/v1/catalog/service/web")).json == []
+    assert [one["Node"] for one in (await filled.get("/v1/catalog/nodes")).json] == ["ext-1", "here"]
+
+
+async def test_no_gateway_serves_anything(filled: Served) -> None:
+    got = await filled.get("/v1/catalog/gateway-services/web")
+    assert (got.status, got.body) == (200, b"null")
+
+
+async def test_coordinates(filled: Served) -> None:
+    coord = {"Vec": [0.1] * 8, "Error": 1.5, "Adjustment": 0.0, "Height": 0.001}
+    assert (await filled.put("/v1/coordinate/update", {"Node": "ext-1", "Coord": coord})).body == b""
+    shown = [{"Node": "ext-1", "Segment": "", "Coord": coord}]
+    assert (
+        (await filled.get("/v1/coordinate/node/ext-1")).json == shown == (await filled.get("/v1/coordinate/nodes")).json
+    )
+    assert (await filled.get("/v1/coordinate/nodes?segment=a")).json == []
+    assert (await filled.get("/v1/coordinate/node/ext-1?segment=a")).status == 404
+    for unknown in ("ext-2", ""):
+        got = await filled.get(f"/v1/coordinate/node/{unknown}")
+        assert (got.status, got.body, "x-consul-index" in got.headers) == (404, b"", False)
+    (datacenter,) = (await filled.get("/v1/coordinate/datacenters")).json
+    assert [one["Node"] for one in datacenter["Coordinates"]] == ["here"]
+    assert "incompatible" in (await filled.put("/v1/coordinate/update", {"Node": "x", "Coord": {"Vec": [1]}})).text
+
+
+@pytest.mark.parametrize("how", ["", "&index=1&wait=10ms", "&cached", "&stale"])
+async def test_services_that_fit_are_none_where_there_are_none(how: str) -> None:
+    got = await Served().get(f"/v1/catalog/services?filter=ServiceName==web{how}")
+    assert (got.status, got.json) == (200, {})
+    assert got.headers["x-consul-effective-consistency"] == ("stale" if "stale" in how else "leader")

@@ -1,0 +1,209 @@
+"""Reads that come again and again: their replies are shared, and are what each client would have got alone."""
+
+import asyncio
+import contextlib
+import hashlib
+import socket
+from collections.abc import AsyncIterator
+
+import pytest
+
+from coordd.errors import NoLeaderError
+from coordd.messages.client import Read
+from coordd.messages.command import AclBootstrap, KvPut
+from coordd_agent.consul.application import Application
+from coordd_agent.consul.routes import Routes
+from coordd_agent.consul.services import plans
+from coordd_agent.httpserver import protocol, reply
+from coordd_agent.httpserver.protocol import Connection
+from coordd_agent.httpserver.server import HttpServer
+from coordd_agent.settings import HttpSettings
+from tests.unit.agent.consul.served import Served
+from tests.unit.agent.fakes import eventually
+
+
+def reads(served: Served) -> int:
+    return sum(isinstance(body, Read) for body in served.cluster.bodies)
+
+
+async def test_many_who_ask_at_once_share_one_read_and_its_reply(served: Served) -> None:
+    await served.cluster.apply(KvPut("a", b"1"))
+    first = await served.get("/v1/kv/a")
+    before = reads(served)
+    replies = await asyncio.gather(*(served.get("/v1/kv/a") for _ in range(50)))
+    assert replies == [first] * 50
+    assert reads(served) == before + 1
+
+
+async def test_what_one_token_may_see_is_not_shown_to_another(served: Served) -> None:
+    await served.cluster.apply(KvPut("a", b"secret"))
+    await served.cluster.apply(AclBootstrap("root", hashlib.sha256(b"root").digest()))
+    for _ in range(3):
+        assert (await served.get("/v1/kv/a", **{"X-Consul-Token": "root"})).status == 200
+        assert (await served.get("/v1/kv/a", Authorization="Bearer root")).status == 200
+        assert (await served.get("/v1/kv/a")).status == 403
+        assert (await served.get("/v1/kv/a", **{"X-Consul-Token": "other"})).status == 403
+
+
+async def test_an_error_is_told_each_time_and_ends_with_its_cause(served: Served) -> None:
+    await served.get("/v1/kv/a")
+    served.cluster.fault = NoLeaderError("gone")
+    for _ in range(2):
+        got = await served.get("/v1/kv/a")
+        assert (got.status, got.text) == (500, "No cluster leader")
+    served.cluster.fault = None
+    assert (await served.get("/v1/kv/a")).status == 404
+
+
+async def test_nothing_is_kept_for_long(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(plans, "KEPT_S", 0.01)
+    served = Served()
+    for number in range(20):
+        await served.get(f"/v1/kv/{number}")
+    await asyncio.sleep(0.05)
+    assert not served.application._plans._plans
+
+
+async def test_the_reply_to_all_whom_a_change_wakes_is_written_once(
+    served: Served, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await served.cluster.apply(KvPut("a", b"1"))
+    index = served.cluster.world.index
+    targets = [f"/v1/kv/a?index={index}&wait={wait}m" for wait in range(1, 31)] + [f"/v1/kv/a?raw&index={index}"]
+    waiting = [asyncio.ensure_future(served.get(target)) for target in targets]
+    await eventually(lambda: served.requests.waiting == len(targets))
+    written: list[object] = []
+    write = reply.of_answer
+    monkeypatch.setattr(reply, "of_answer", lambda *given, **named: written.append(given) or write(*given, **named))
+    await served.cluster.apply(KvPut("a", b"2"))
+    got = await asyncio.gather(*waiting)
+    assert len(written) == 2
+    assert [one.json[0]["Value"] for one in got[:-1]] == ["Mg=="] * 30
+    assert got[-1].body == b"2"
+
+
+# --- requests that come again byte by byte -----------------------------------------------------------------------------
+
+
+READ = b"GET /v1/kv/a?raw HTTP/1.1\r\nHost: x\r\n\r\n"
+
+
+@pytest.fixture(autouse=True)
+def parsed(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
+    """What went through the parser."""
+    seen: list[bytes] = []
+    parse = Connection._parse
+    monkeypatch.setattr(Connection, "_parse", lambda self, data: seen.append(data) or parse(self, data))
+    return seen
+
+
+class Wire:
+    """One connection."""
+
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._reader, self._writer = reader, writer
+
+    async def ask(self, *parts: bytes) -> tuple[int, bytes]:
+        for part in parts:
+            self._writer.write(part)
+            await asyncio.sleep(0.01)
+        async with asyncio.timeout(60):
+            head = (await self._reader.readuntil(b"\r\n\r\n")).decode()
+            length = int(head.partition("Content-Length: ")[2].partition("\r\n")[0])
+            return int(head.split()[1]), await self._reader.readexactly(length)
+
+    def close(self) -> None:
+        self._writer.close()
+
+
+@contextlib.asynccontextmanager
+async def wires(application: Application, count: int = 1) -> AsyncIterator[list[Wire]]:
+    listener = socket.create_server(("127.0.0.1", 0))
+    listener.setblocking(False)
+    async with HttpServer(application, HttpSettings(), listener) as server:
+        opened = [Wire(*await asyncio.open_connection(*listener.getsockname()[:2])) for _ in range(count)]
+        yield opened
+        for wire in opened:
+            wire.close()
+        await eventually(lambda: not len(server))
+
+
+async def test_each_is_shown_what_is_there_now(served: Served, parsed: list[bytes]) -> None:
+    async with wires(served.application, 2) as both:
+        for value in (b"1", b"2", b"3", b"4"):
+            await served.cluster.apply(KvPut("a", value))
+            for wire in both:
+                assert await wire.ask(READ) == (200, value)
+    assert parsed == [READ] * 2
+
+
+async def test_the_rest_of_another_request_is_no_request(served: Served, parsed: list[bytes]) -> None:
+    await served.cluster.apply(KvPut("a", b"1"))
+    async with wires(served.application) as (wire,):
+        for _ in range(3):
+            await wire.ask(READ)
+        assert parsed == [READ]
+        assert await wire.ask(b"PUT /v1/kv/b HTTP/1.1\r\nX: ", READ) == (200, b"true")
+
+
+async def test_another_default_token_counts_at_once() -> None:
+    served, token = Served(), ["root"]
+    await served.cluster.apply(KvPut("a", b"1"))
+    await served.cluster.apply(AclBootstrap("root", hashlib.sha256(b"root").digest()))
+
+    async def nobody(token: str) -> None:
+        raise AssertionError
+
+    application = Application(served.agent, served.requests, nobody, nobody, Routes(), lambda: token[0])  # type: ignore[arg-type]
+    async with wires(application) as (wire,):
+        for _ in range(3):
+            assert await wire.ask(READ) == (200, b"1")
+        token[0] = ""
+        assert (await wire.ask(READ))[0] == 403
+
+
+async def test_a_long_one_is_not_remembered(parsed: list[bytes], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(protocol, "MAX_LAST", len(READ) - 1)
+    async with wires(Served().application) as (wire,):
+        for _ in range(3):
+            await wire.ask(READ)
+    assert parsed == [READ] * 3
+
+
+class _Slow(asyncio.Transport):
+    """Takes one reply, and then nothing more until `read`."""
+
+    def __init__(self, connection: Connection) -> None:
+        super().__init__()
+        self._connection = connection
+        self.waits = False
+        connection.connection_made(self)
+
+    async def ask(self) -> None:
+        self._connection.data_received(READ)
+        await eventually(lambda: self.waits)
+
+    def write(self, data: bytes | bytearray | memoryview) -> None:
+        self.waits = True
+        self._connection.pause_writing()
+
+    def read(self) -> None:
+        self.waits = False
+        self._connection.resume_writing()
+
+    def is_closing(self) -> bool:
+        return False
+
+
+async def test_each_reply_that_is_not_read_yet_counts_for_itself() -> None:
+    served, memory, size = Served(), protocol.BodyMemory(), protocol.MUCH_UNSENT + 1
+    await served.cluster.apply(KvPut("a", bytes(size)))
+    first, second = (_Slow(Connection(served.application, 60.0, memory=memory)) for _ in range(2))
+    for _ in range(3):
+        for one in (first, second):
+            await one.ask()
+        assert len(memory) == 2 * size
+        first.read()
+        assert len(memory) == size
+        second.read()
+        assert not len(memory)

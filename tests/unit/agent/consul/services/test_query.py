@@ -1,0 +1,220 @@
+"""Prepared queries in Consul's form: stored, shown, carried out."""
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from coordd.messages.command import CheckDefinition, CheckStatus, Register, ServiceDefinition
+from tests.unit.agent.consul.served import Got, Served
+
+
+@pytest.fixture
+def with_instances(served: Served) -> Served:
+    """One instance of `web` passes, one is in a warning state, one is critical."""
+    statuses: tuple[CheckStatus, ...] = ("passing", "warning", "critical")
+    for number, status in enumerate(statuses, start=1):
+        service = ServiceDefinition(f"web{number}", "web", ("all", f"t{number}"), port=number)
+        check = CheckDefinition(f"c{number}", "check", status, service.id)
+        served.cluster.world.done(Register(f"n{number}", f"10.0.0.{number}", services=(service,), checks=(check,)))
+    return served
+
+
+async def post(served: Served, name: str = "q", **service: object) -> Got:
+    return await served.ask("POST", "/v1/query", {"Name": name, "Service": {"Service": "web", **service}})
+
+
+async def ports(served: Served, name: str, options: str = "") -> list[int]:
+    got = await served.get(f"/v1/query/{name}/execute{options}")
+    assert got.status == 200, got
+    return sorted(entry["Service"]["Port"] for entry in got.json["Nodes"])
+
+
+async def test_a_query_is_shown_as_it_was_stored(served: Served) -> None:
+    given: dict[str, Any] = {
+        "Name": "q",
+        "Service": {"Service": "web", "Tags": ["a", "!b"], "OnlyPassing": True, "NodeMeta": {"rack": "1"}},
+        "DNS": {"TTL": "10s"},
+    }
+    query_id = (await served.ask("POST", "/v1/query", given)).json["ID"]
+    (shown,) = (await served.get("/v1/query")).json
+    assert shown == (await served.get(f"/v1/query/{query_id}")).json[0]
+    assert (shown["ID"], shown["Name"], shown["DNS"]) == (query_id, "q", {"TTL": "10s"})
+    assert shown["Service"] == given["Service"] | {
+        "Failover": {"NearestN": 0, "Datacenters": None},
+        "IgnoreCheckIDs": None,
+        "Near": "",
+        "ServiceMeta": None,
+        "Connect": False,
+    }
+
+
+async def test_without_access_control_any_token_will_do(served: Served) -> None:
+    got = await served.ask("POST", "/v1/query", {"Name": "q", "Token": "any", "Service": {"Service": "web"}})
+    assert got.status == 200, got
+
+
+async def test_it_is_replaced_and_deleted(served: Served) -> None:
+    path = f"/v1/query/{(await post(served)).json['ID']}"
+    replaced = await served.put(path, {"Name": "q", "Service": {"Service": "db"}})
+    assert (replaced.status, replaced.body) == (200, b"")
+    assert (await served.get(path)).json[0]["Service"]["Service"] == "db"
+    assert (await served.ask("DELETE", path)).status == 200
+    got = await served.get(path)
+    assert (got.status, got.text) == (404, "Query not found")
+    assert "non-existent" in (await served.ask("DELETE", path)).text
+
+
+async def test_who_waits_for_a_change_hears_that_it_was_deleted(served: Served) -> None:
+    path = f"/v1/query/{(await post(served)).json['ID']}"
+    waiting = asyncio.create_task(served.get(f"{path}?index={(await served.get(path)).index}&wait=1m"))
+    await asyncio.sleep(0)
+    assert (await served.ask("DELETE", path)).status == 200
+    got = await asyncio.wait_for(waiting, 60)
+    assert (got.status, got.text) == (404, "Query not found")
+
+
+async def test_it_is_carried_out_by_id_and_by_name(with_instances: Served) -> None:
+    query_id = (await post(with_instances)).json["ID"]
+    got = await with_instances.get("/v1/query/q/execute")
+    assert {name: got.json[name] for name in ("Service", "Datacenter", "Failovers", "DNS")} == {
+        "Service": "web",
+        "Datacenter": "dc1",
+        "Failovers": 0,
+        "DNS": {"TTL": ""},
+    }
+    assert await ports(with_instances, "q") == await ports(with_instances, query_id) == [1, 2]
+    assert len(await ports(with_instances, "q", "?limit=1")) == 1
+    assert len(await ports(with_instances, "q", "?limit=-1")) == 2, "no limit, as in Consul"
+    assert await ports(with_instances, "q", "?connect=true") == []
+
+
+async def test_what_is_on_the_very_node_comes_first(with_instances: Served) -> None:
+    """Also while nobody knows how far anything is."""
+    await post(with_instances, Near="N2")
+    for near, port in [("", 2), ("?near=n1", 1)] * 8:
+        got = await with_instances.get(f"/v1/query/q/execute{near}")
+        assert got.json["Nodes"][0]["Service"]["Port"] == port
+
+
+async def test_the_address_that_a_proxy_tells_is_what_is_near(with_instances: Served) -> None:
+    await post(with_instances)
+    for _ in range(16):
+        got = await with_instances.get("/v1/query/q/execute?near=_ip", **{"X-Forwarded-For": "10.0.0.2, 10.0.0.9"})
+        assert got.json["Nodes"][0]["Service"]["Port"] == 2
+    assert (await with_instances.get("/v1/query/q/execute?near=_ip", **{"X-Forwarded-For": "10.9.9.9"})).status == 200
+
+
+@pytest.mark.parametrize("what", ["execute", "explain"])
+async def test_it_does_not_wait_for_a_change(with_instances: Served, what: str) -> None:
+    """The query itself may have changed, and not only what it chooses."""
+    await post(with_instances)
+    async with asyncio.timeout(30):
+        assert (await with_instances.get(f"/v1/query/q/{what}?index=1000&wait=60s")).index == 1
+
+
+async def test_a_name_may_have_slashes(with_instances: Served) -> None:
+    await post(with_instances, "a/b")
+    assert await ports(with_instances, "a/b") == await ports(with_instances, "a%2Fb") == [1, 2]
+
+
+async def test_a_template_is_filled_in(with_instances: Served) -> None:
+    template = {"Type": "name_prefix_match", "Regexp": "^geo-(.*)-(.*)$"}
+    service = {"Service": "${match(1)}", "Tags": ["${match(2)}"]}
+    given = {"Name": "geo-", "Template": template, "Service": service}
+    assert (await with_instances.ask("POST", "/v1/query", given)).status == 200
+    assert await ports(with_instances, "geo-web-t2") == [2]
+    explained = (await with_instances.get("/v1/query/geo-web-t2/explain")).json["Query"]
+    assert (explained["Service"]["Service"], explained["Service"]["Tags"]) == ("web", ["t2"])
+    assert explained["Template"] == template | {"RemoveEmptyTags": False}
+
+
+@pytest.mark.parametrize(
+    ("given", "text"),
+    [
+        ({}, "Invalid prepared query: Must be bound to a session"),
+        ({"Name": "x"}, "Invalid prepared query: Must provide a Service name to query"),
+        ({"Name": "q", "Service": {"Service": "web"}}, "name 'q' aliases an existing query name"),
+        ({"Session": "gone", "Service": {"Service": "web"}}, 'invalid session "gone"'),
+        ({"Name": "x", "Service": {"Service": "web", "Failover": {"Targets": [{"Peer": "p"}]}}}, "there are no peers"),
+        (
+            {"Name": "x", "Service": {"Service": "web", "Failover": {"Targets": [{"Datacenter": "a"}], "NearestN": 1}}},
+            "Targets cannot be populated with NearestN or Datacenters",
+        ),
+        ({"Name": "x", "Service": {"Service": "web"}, "DNS": {"TTL": "-1s"}}, "DNS TTL '-1000000000', must be >=0"),
+        ({"Name": "x", "Service": {"Service": "web"}, "DNS": {"TTL": "x"}}, 'invalid duration "x"'),
+        ({"Name": "x", "Service": {"Service": "web", "Failover": {"NearestN": -1}}}, "Bad NearestN '-1'"),
+        ({"Name": "x", "Service": {"Service": "web", "NodeMeta": {"": "x"}}}, "Key cannot be blank"),
+        ({"Name": "x", "Service": {"Service": "web"}, "Template": {"Type": "x"}}, "Bad Template.Type 'x'"),
+        (
+            {"Name": "x", "Service": {"Service": "web"}, "Template": {"Type": "name_prefix_match", "Regexp": "["}},
+            "failed compiling template: Bad Regexp: error parsing regexp: missing closing ]: `[`",
+        ),
+        ({"Name": "x", "ID": "x", "Service": {"Service": "web"}}, "ID must be empty"),
+        ({"Name": "x", "Token": "<hidden>", "Service": {"Service": "web"}}, "Bad Token '<hidden>'"),
+    ],
+)
+async def test_what_is_refused(served: Served, given: dict[str, Any], text: str) -> None:
+    await post(served)
+    got = await served.ask("POST", "/v1/query", given)
+    assert got.status == 500
+    assert text in got.text
+
+
+async def test_two_templates_have_two_names(served: Served) -> None:
+    for name, fault in (
+        ("geo-", "name 'geo-' aliases an existing query name"),
+        ("", "a query template with an empty name"),
+    ):
+        given = {"Name": name, "Template": {"Type": "name_prefix_match"}, "Service": {"Service": "web"}}
+        assert (await served.ask("POST", "/v1/query", given)).status == 200
+        got = await served.ask("POST", "/v1/query", given)
+        assert (got.status, fault in got.text) == (500, True), got
+
+
+async def test_a_template_is_not_carried_out_by_its_id(served: Served) -> None:
+    given = {"Name": "geo-", "Template": {"Type": "name_prefix_match"}, "Service": {"Service": "web"}}
+    query_id = (await served.ask("POST", "/v1/query", given)).json["ID"]
+    for what in ("execute", "explain"):
+        got = await served.get(f"/v1/query/{query_id}/{what}")
+        assert (got.status, got.headers.get("x-consul-knownleader")) == (500, "false")
+
+
+async def test_the_body_is_judged_before_the_id() -> None:
+    assert (await Served().put("/v1/query/x", [])).status == 400
+
+
+async def test_nothing_is_no_definition(served: Served) -> None:
+    query_id = (await post(served)).json["ID"]
+    got = await served.put(f"/v1/query/{query_id}")
+    assert (got.status, got.text) == (500, "Invalid prepared query: Must be bound to a session")
+
+
+@pytest.mark.parametrize(("path", "methods"), [("q", "GET,PUT,DELETE"), ("q/execute", "GET"), ("q/explain", "GET")])
+async def test_the_allowed_methods_of_one_query(served: Served, path: str, methods: str) -> None:
+    """They name OPTIONS only if asked by it."""
+    refused, asked = [await served.ask(method, f"/v1/query/{path}") for method in ("POST", "OPTIONS")]
+    assert (refused.status, refused.headers["allow"]) == (405, methods)
+    assert (asked.status, asked.headers["allow"], asked.json) == (200, f"OPTIONS,{methods}", {})
+
+
+@pytest.mark.parametrize(
+    ("target", "status", "text"),
+    [
+        ("/v1/query/nope/execute", 404, "Query not found"),
+        ("/v1/query/nope", 500, "UUID must be 36 characters"),
+        ("/v1/query/nope/execute/more", 500, "UUID must be 36 characters"),
+        ("/v1/query/q/execute?limit=x", 500, 'Bad limit: strconv.Atoi: parsing "x": invalid syntax'),
+        ("/v1/query/q/explain?limit=1.5", 500, 'Bad limit: strconv.Atoi: parsing "1.5": invalid syntax'),
+        (
+            "/v1/query/q/execute?connect=maybe",
+            500,
+            "Error parsing 'connect' value: strconv.ParseBool: parsing \"maybe\": invalid syntax",
+        ),
+    ],
+)
+async def test_reads_that_fail(served: Served, target: str, status: int, text: str) -> None:
+    await post(served)
+    got = await served.get(target)
+    assert got.status == status
+    assert text in got.text

@@ -1,0 +1,112 @@
+"""/v1/coordd/troubles: what is not well, and how much of it still works."""
+
+import asyncio
+
+import pytest
+
+from coordd.messages.client import Read
+from coordd.messages.command import CheckDefinition, Register, ServiceDefinition
+from coordd.messages.query import ListServices
+from tests.unit.agent.consul.served import Served
+
+
+def on(node: str, service: str = "", *checks: CheckDefinition) -> Register:
+    services = (ServiceDefinition(service, service),) if service else ()
+    return Register(node, "10.0.0.1", services=services, checks=checks)
+
+
+def check(status: str, service: str = "", id: str = "alive", notes: str = "") -> CheckDefinition:
+    return CheckDefinition(f"{id}:{service}", "", status, service, notes=notes)
+
+
+async def services(served: Served) -> dict[str, tuple[str, int, int]]:
+    found = (await served.get("/v1/coordd/troubles")).json["Services"]
+    return {one["Name"]: (one["Status"], one["Serving"], one["Instances"]) for one in found}
+
+
+@pytest.fixture(params=[True, False], ids=["servers of this version", "of an earlier one"])
+def served(request: pytest.FixtureRequest) -> Served:
+    served = Served()
+    served.cluster.tells_troubles = request.param
+    return served
+
+
+async def test_a_service_is_down_only_if_none_of_its_instances_serves(served: Served) -> None:
+    await served.cluster.apply(on("n1", "web", check("critical", "web")))
+    await served.cluster.apply(on("n1", "well", check("passing", "well")))
+    assert await services(served) == {"web": ("critical", 0, 1)}
+    await served.cluster.apply(on("n2", "web", check("passing", "web")))
+    assert await services(served) == {"web": ("warning", 1, 2)}
+    await served.cluster.apply(on("n1", "web", check("warning", "web")))
+    assert await services(served) == {"web": ("warning", 2, 2)}
+
+
+async def test_a_node_that_is_down_takes_its_instances_with_it_and_one_with_a_warning_does_not(served: Served) -> None:
+    await served.cluster.apply(on("n1", "web", check("passing", "web")))
+    await served.cluster.apply(on("n1", "", check("warning")))
+    found = (await served.get("/v1/coordd/troubles")).json
+    assert found == {"Nodes": [{"Name": "n1", "Status": "warning", "Reason": "", "Since": ""}], "Services": []}
+    await served.cluster.apply(on("n1", "", check("critical")))
+    assert await services(served) == {"web": ("critical", 0, 1)}
+
+
+async def test_maintenance_is_told_with_its_reason(served: Served) -> None:
+    begun = CheckDefinition("_service_maintenance:web", "", "critical", "web", notes="new disks")
+    await served.cluster.apply(on("n1", "web", begun, check("critical", "web")))
+    (one,) = (await served.get("/v1/coordd/troubles")).json["Services"]
+    assert (one["Status"], one["Reason"]) == ("maintenance", "new disks")
+    await served.cluster.apply(on("n2", "web", check("passing", "web")))
+    assert await services(served) == {"web": ("maintenance", 1, 2)}
+    await served.cluster.apply(on("n3", "web", check("warning", "web")))
+    assert await services(served) == {"web": ("warning", 2, 3)}
+
+
+async def test_all_services_of_a_node_that_is_down_are_told() -> None:
+    served = Served()
+    many = tuple(ServiceDefinition(f"s{number}", f"s{number}") for number in range(250))
+    await served.cluster.apply(Register("n1", "10.0.0.1", services=many, checks=(check("critical"),)))
+    assert await services(served) == {one.name: ("critical", 0, 1) for one in many}
+
+
+async def test_of_very_many_older_servers_tell_the_last_by_their_checks_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("coordd_agent.consul.services.unhealthy._MOST", 1)
+    served = Served()
+    served.cluster.tells_troubles = False
+    for name in ("a", "b"):
+        await served.cluster.apply(on("n1", name, check("critical", name)))
+    assert await services(served) == {"a": ("critical", 0, 1), "b": ("critical", 0, 0)}
+
+
+async def test_all_who_wait_share_one_read_also_after_a_long_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("coordd_agent.consul.caller.REQUEST_S", 0.1)
+    served = Served()
+    await served.cluster.apply(on("n1", "web", check("critical", "web")))
+    index = (await served.get("/v1/coordd/troubles")).index
+    path = f"/v1/coordd/troubles?index={index}&wait=10m"
+    waiting = [asyncio.create_task(served.get(path)) for _ in range(20)]
+    await asyncio.sleep(0.2)
+    served.cluster.bodies.clear()
+    await served.cluster.apply(on("n1", "web", check("warning", "web")))
+    answers = await asyncio.wait_for(asyncio.gather(*waiting), 60)
+    assert {one.json["Services"][0]["Status"] for one in answers} == {"warning"}
+    reads = [one for one in served.cluster.bodies if isinstance(one, Read) and one.query == ListServices(troubles=True)]
+    assert len(reads) <= 2  # the second for those that came while the first was under way
+
+
+@pytest.mark.parametrize(
+    ("change", "expected"),
+    [(on("n1", "web", check("warning", "web")), ("warning", 1, 1)), (on("n2", "web"), ("warning", 1, 2))],
+    ids=["of a check", "an instance without checks"],
+)
+async def test_it_waits_for_a_change(change: Register, expected: tuple[str, int, int]) -> None:
+    served = Served()
+    await served.cluster.apply(on("n1", "web", check("critical", "web")))
+    index = (await served.get("/v1/coordd/troubles")).index
+    waiting = asyncio.create_task(served.get(f"/v1/coordd/troubles?index={index}&wait=10m"))
+    await asyncio.sleep(0.01)
+    assert not waiting.done()
+    await served.cluster.apply(change)
+    got = await asyncio.wait_for(waiting, 60)
+    (one,) = got.json["Services"]
+    assert (one["Status"], one["Serving"], one["Instances"]) == expected
+    assert got.index > index

@@ -1,0 +1,210 @@
+"""For every blocking endpoint and every kind of write: if the response changes, the index rises and the waiter wakes."""
+
+import asyncio
+from collections.abc import Iterable
+from urllib.parse import parse_qs, quote
+
+import pytest
+
+from coordd.access.authorizer import ALLOW_ALL, Authorizer
+from coordd_agent.consul.routes import ENDPOINTS, Routes
+from tests.unit.agent.consul.served import Got, Served
+from tests.unit.state.every_write import NODE_ID, OBJECT_ID, SESSION, Batch, describe, every_command, field_changes
+from tests.unit.state.world import World
+
+PROD = "filter=" + quote('ServiceMeta.env == "prod"')
+RACK = "node-meta=rack:1"
+
+TARGETS = [
+    f"/v1/coordd/why?accessor={OBJECT_ID}&resource=service:web&access=write",
+    "/v1/acl/auth-methods",
+    "/v1/acl/auth-method/login",
+    "/v1/acl/binding-rules?authmethod=login",
+    f"/v1/acl/binding-rule/{OBJECT_ID}",
+    "/v1/acl/policies",
+    f"/v1/acl/policy/{OBJECT_ID}",
+    "/v1/acl/policy/name/p",
+    f"/v1/acl/roles?policy={OBJECT_ID}",
+    f"/v1/acl/role/{OBJECT_ID}",
+    "/v1/acl/role/name/role",
+    *(
+        f"/v1/acl/tokens?{one}"
+        for one in (f"policy={OBJECT_ID}", f"role={OBJECT_ID}", "authmethod=login", "servicename=web")
+    ),
+    "/v1/acl/token/self",
+    f"/v1/acl/token/{OBJECT_ID}",
+    f"/v1/acl/token/{OBJECT_ID}?expanded=true",
+    "/v1/catalog/nodes",
+    f"/v1/catalog/nodes?{RACK}&filter=Node==n1",
+    "/v1/catalog/services",
+    f"/v1/catalog/services?{RACK}",
+    f"/v1/catalog/services?{PROD}",
+    f"/v1/catalog/services?{PROD}&{RACK}",
+    "/v1/catalog/services?filter=NodeMeta.rack==1",
+    "/v1/catalog/service/web",
+    f"/v1/catalog/service/web?tag=v1&{RACK}&{PROD}",
+    "/v1/catalog/service/consul",
+    f"/v1/catalog/connect/web?tag=v1&{RACK}&{PROD}",
+    "/v1/catalog/node/n1",
+    f"/v1/catalog/node/{NODE_ID}?filter=Port==80",
+    "/v1/catalog/node/by-address",
+    "/v1/catalog/node-services/n1?filter=Port==80",
+    f"/v1/catalog/node-services/{NODE_ID[:8]}",
+    "/v1/coordinate/nodes",
+    "/v1/coordinate/node/n1",
+    "/v1/health/service/web",
+    f"/v1/health/service/web?passing&tag=v1&{RACK}&filter=Service.Port==80",
+    "/v1/health/service/consul",
+    f"/v1/health/connect/web?passing&tag=v1&{RACK}&filter=Service.Port==80",
+    "/v1/health/node/n1?filter=Status==passing",
+    "/v1/health/checks/web",
+    f"/v1/health/checks/web?{RACK}&filter=Status==passing",
+    "/v1/health/state/any",
+    f"/v1/health/state/passing?{RACK}&filter=Node==n1",
+    "/v1/coordd/checks?service=web",
+    "/v1/coordd/checks?node=n1&status=passing",
+    "/v1/event/list?name=deploy&node=here&service=web&tag=v1",
+    "/v1/kv/a",
+    "/v1/kv/?key=a&raw",
+    "/v1/kv/b/?recurse",
+    "/v1/kv/b/?keys&separator=/",
+    "/v1/coordd/keys?prefix=b/&containing=1&limit=5",
+    "/v1/coordd/locks",
+    "/v1/query",
+    f"/v1/query/{OBJECT_ID}",
+    "/v1/coordd/agents",
+    f"/v1/session/info/{SESSION}",
+    "/v1/session/node/n1",
+    "/v1/session/list",
+    *(
+        f"/v1/coordd/timeline?limit=3&{one}"
+        for one in ("service=web", "node=n1", "lock=", "key=b/", "after=&last=900000h")
+    ),
+    "/v1/coordd/troubles",
+]
+ALWAYS_EMPTY = {"/v1/catalog/gateway-services/{gateway}", "/v1/health/ingress/{service}"}
+NOT_BLOCKING = {
+    *("/v1/acl/templated-policies", "/v1/acl/templated-policy/name/{name*}"),
+    *("/v1/coordd/datacenters", "/v1/coordd/http_sd", "/v1/coordd/keys/count", "/v1/coordd/servers"),
+    *(f"/v1/operator/{one}" for one in ("raft/configuration", "usage")),
+    *(f"/v1/operator/autopilot/{one}" for one in ("configuration", "health", "state")),
+    *("/v1/query/{id}/execute", "/v1/query/{id}/explain"),
+    *("/metrics/servers", "/v1/snapshot", "/v1/status/leader", "/v1/status/peers"),
+}
+ONLY_SORTS = {"near"}
+"""As in Consul, new coordinates do not wake a sorted list: they change all the time."""
+
+
+def test_every_blocking_endpoint_and_parameter_has_a_target() -> None:
+    covered: dict[str, set[str]] = {}
+    for target in TARGETS:
+        path, _, query = target.partition("?")
+        route = Routes().find(path)
+        assert route is not None, target
+        covered.setdefault(route.methods["GET"].path, set()).update(parse_qs(query, keep_blank_values=True))
+    reads = {one.path: one for one in ENDPOINTS if one.method == "GET" and one.reads}
+    assert reads.keys() - ALWAYS_EMPTY - NOT_BLOCKING == covered.keys()
+    for path, parameters in covered.items():
+        assert {one.name for one in reads[path].parameters} - ONLY_SORTS <= parameters, path
+
+
+class Watched(Served):
+    """An agent whose every caller has all permissions, with one blocking request per target."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.agent.acl_enabled = True
+        self.cluster.world = World()
+        self.cluster.rights = lambda token: (OBJECT_ID, ALLOW_ALL)  # type: ignore[method-assign]
+        self.application._authorizer = self._allow_all
+        self.waiters: dict[str, asyncio.Task[Got]] = {}
+
+    async def _allow_all(self, token: str) -> Authorizer:
+        return ALLOW_ALL
+
+    async def get(self, target: str, **headers: str) -> Got:
+        return await super().get(target, **{"X-Consul-Token": "secret"})
+
+    async def read_all(self) -> dict[str, Got]:
+        return dict(zip(TARGETS, await asyncio.gather(*map(self.get, TARGETS)), strict=True))
+
+    def block(self, responses: dict[str, Got]) -> None:
+        for target, response in responses.items():
+            if is_result(response) and (target not in self.waiters or self.waiters[target].done()):
+                blocking = f"{target}{'&' if '?' in target else '?'}index={response.index}&wait=10m"
+                self.waiters[target] = asyncio.create_task(self.get(blocking))
+
+    async def stop(self, targets: Iterable[str]) -> None:
+        tasks = [self.waiters.pop(target) for target in targets]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def missed(self, target: str, old: Got, new: Got) -> str:
+        """Return how the waiter missed the change from `old` to `new`, or ""."""
+        if new.index <= old.index:
+            return "the index did not rise"
+        done, _ = await asyncio.wait([self.waiters[target]], timeout=60)
+        if not done:
+            return "the waiter did not wake"
+        woken = done.pop().result()
+        return "" if (woken.status, woken.body) == (new.status, new.body) else f"the waiter got {woken.text}"
+
+    async def replay(self, log: list[Batch], changed: set[str]) -> list[str]:
+        """Return the changes that a waiter misses, and add the targets whose response changed to `changed`."""
+        machine, missed = self.cluster.world.machine, []
+        before = await self.read_all()
+        for batch in log:
+            self.block(before)
+            await settle()
+            tables = machine.digests | {"meta": 0}
+            machine.apply(machine.applied + 1, batch)
+            if machine.digests | {"meta": 0} == tables:
+                continue
+            await self.cluster._wake()
+            after = await self.read_all()
+            for target, old in before.items():
+                if after[target].body != old.body:
+                    changed.add(target)
+                    if (
+                        is_result(old)
+                        and is_result(after[target])
+                        and (fault := await self.missed(target, old, after[target]))
+                    ):
+                        missed.append(f"{target}: {fault} after {describe(batch)}")
+            await self.stop(
+                [
+                    one
+                    for one in self.waiters
+                    if index_of(after[one]) != index_of(before[one]) or not is_result(after[one])
+                ]
+            )
+            before = after
+        await self.stop(list(self.waiters))
+        return missed
+
+
+def index_of(response: Got) -> int:
+    """Return the index, or 0 for errors and for a 404 without one, on which no client can block."""
+    return int(response.headers.get("x-consul-index", 0))
+
+
+def is_result(response: Got) -> bool:
+    """Return False for errors: `tests/unit/state/test_wakeups.py` checks that servers wake a watcher for those."""
+    return response.status in (200, 404) and index_of(response) > 0
+
+
+async def settle() -> None:
+    """Let new requests reach their wait. One that is slower must still see the change."""
+    for _ in range(20):
+        await asyncio.sleep(0)
+
+
+async def test_every_change_of_a_response_raises_the_index_and_wakes_the_waiter(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("coordd_agent.consul.services.unhealthy._TOGETHER_S", 0.0001)
+    changed: set[str] = set()
+    missed = await Watched().replay(field_changes(), changed) + await Watched().replay(every_command(), changed)
+    assert not missed, "\n".join(missed)
+    assert changed == set(TARGETS), "no write changes these responses, so they test nothing"

@@ -1,0 +1,324 @@
+"""/v1/coordd: what the web page and probes ask for."""
+
+import asyncio
+import json
+import re
+from collections.abc import Iterable
+from importlib import resources
+from types import SimpleNamespace
+
+import msgspec
+import pytest
+
+from coordd.errors import BusyError, NoLeaderError
+from coordd.messages.client import HealthRequest, Info, InfoRequest, ServerInfo, Servers, ServersRequest
+from coordd.messages.command import (
+    CheckDefinition,
+    CheckStatus,
+    CreateSession,
+    KvPut,
+    LaterFields,
+    LockAcquire,
+    NodeStatus,
+    RaiseFeatureLevel,
+    Register,
+    ServiceDefinition,
+    SetNodeStatus,
+)
+from coordd.messages.metrics_history import Sample
+from coordd.messages.query import Keys, KvList, ListLocks
+from coordd.state import views
+from coordd.state.limits import Limits
+from coordd.types import make_server_id
+from tests.unit.agent.consul.served import Served
+from tests.unit.state.world import World
+
+
+async def test_servers_with_their_health_and_the_last_minutes(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+    answer = served.cluster._reply
+
+    async def reply(body: object, token: str) -> object:
+        if isinstance(body, HealthRequest) and not served.cluster.healthy:
+            raise BusyError("the leader has just been elected")
+        if isinstance(body, InfoRequest):
+            return Info({"term": 7, "version": "1.2"}, history=(Sample(5_000, 9, 7, 1.04, 3),) * body.history)
+        return await answer(body, token)  # type: ignore[arg-type]
+
+    monkeypatch.setattr(served.cluster, "_reply", reply)
+    found = (await served.get("/v1/coordd/servers")).json
+    assert found["Servers"][0]["Healthy"]
+    assert found["Servers"][0]["Version"] == "1.2"
+    assert found["History"] == [{"AgeMs": 5000, "LastIndex": 9, "Term": 7, "WriteP50Ms": 1.0, "WriteP99Ms": 3}]
+    served.cluster.healthy = False
+    (server,) = (await served.get("/v1/coordd/servers")).json["Servers"]
+    assert "Healthy" not in server, "a new leader does not know yet"
+
+
+async def test_without_a_leader_each_server_is_asked_by_itself(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+    servers = [
+        ServerInfo(make_server_id(name, "0" * 32), "", name, "", True, False) for name in ("alpha", "beta", "gamma")
+    ]
+    monkeypatch.setattr(served.agent, "servers", servers)
+
+    async def ask(body: object, token: str, budget_s: float, server: str = "") -> object:
+        if isinstance(body, ServersRequest):
+            return Servers("", "", tuple(servers))
+        if server == "beta":
+            return Info({"last_index": 9})
+        raise NoLeaderError("it does not answer")
+
+    monkeypatch.setattr(served.requests, "ask", ask)
+    found = (await served.get("/v1/coordd/servers")).json
+    assert [(one["Name"], one["Healthy"], one.get("Match")) for one in found["Servers"]] == [
+        ("alpha", False, None),
+        ("beta", True, 9),
+        ("gamma", False, None),
+    ]
+    assert found["Leader"] == {}
+    assert found["Advice"] == [
+        "No server leads. That takes 2 of 3 voters, and 1 can be reached; missing: alpha, gamma."
+    ]
+
+
+async def test_the_version_of_an_agent_stands_in_no_document_of_consuls(served: Served) -> None:
+    fields = LaterFields("node", "", {"agent_version": "1.2", "zone": "a"})
+    await served.cluster.apply(Register("h1", "10.0.0.1", later_fields=(fields,)))
+    await served.cluster.apply(Register("external", "10.0.0.2"))
+    assert (await served.get("/v1/coordd/agents")).json == [{"Name": "h1", "Version": "1.2"}]
+    (node,) = [one for one in (await served.get("/v1/catalog/nodes")).json if one["Node"] == "h1"]
+    assert node["Locality"] == {"Zone": "a"}
+    assert "1.2" not in str(node)
+
+
+async def test_the_first_names_of_however_many_keys(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The servers give some at a time. What is in a folder is passed over."""
+    monkeypatch.setattr("coordd.state.pages.MOST_KEYS", 80)
+    served = Served()
+    many = [f"big/{number:03}" for number in range(200)]
+    for key in (*many, "big0", "big/\N{GRINNING FACE}/x", "a", "small/1", "ü"):
+        await served.cluster.apply(KvPut(key, b""))
+    asked = len(served.cluster.bodies)
+    found = await served.get("/v1/coordd/keys")
+    assert found.json == {"Keys": ["a", "big/", "big0", "small/", "ü"], "More": False}
+    assert len(served.cluster.bodies) - asked == 2
+    assert (await served.get("/v1/coordd/keys?prefix=big/&limit=2")).json == {"Keys": many[:2], "More": True}
+    assert (await served.get("/v1/coordd/keys?prefix=big/&limit=90")).json == {"Keys": many[:90], "More": True}
+    assert (await served.get("/v1/coordd/keys?prefix=big/19")).json == {"Keys": many[-10:], "More": False}
+    assert (await served.get("/v1/coordd/keys?limit=x")).status == 400
+
+    index = int(found.headers["x-consul-index"])
+    waiting = asyncio.create_task(served.get(f"/v1/coordd/keys?index={index}&wait=10m"))
+    await asyncio.sleep(0.01)
+    await served.cluster.apply(KvPut("new", b""))
+    assert "new" in (await waiting).json["Keys"]
+
+
+async def test_keys_are_searched_for_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each page is a request of its own, and a search ends after some of them."""
+    monkeypatch.setattr("coordd.state.pages.MOST_KEYS", 3)
+    served = Served()
+    for number in range(12):
+        await served.cluster.apply(KvPut(f"a/{number:02}", b""))
+    for key in ("b/Limits/1", "b/Limits/2", "c/limit"):
+        await served.cluster.apply(KvPut(key, b""))
+    found = (await served.get("/v1/coordd/keys?containing=limit")).json
+    assert found == {"Keys": ["b/Limits/", "c/limit"], "More": False, "Unsearched": False}
+    assert (await served.get("/v1/coordd/keys?containing=limit&limit=1")).json["More"]
+    assert (await served.get("/v1/coordd/keys?containing=limit&prefix=c/l")).json["Keys"] == []
+
+    monkeypatch.setattr("coordd_agent.consul.keys.kv._MOST_PAGES", 4)
+    found = (await served.get("/v1/coordd/keys?containing=limit")).json
+    assert found == {"Keys": [], "More": False, "Unsearched": True}
+
+
+async def test_a_folder_is_counted_and_deleted_but_for_what_came_later(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("coordd.state.pages.MOST_KEYS", 3)
+    monkeypatch.setattr("coordd_agent.consul.keys.kv._MOST_PAGES", 3)
+    served = Served()
+    for number in range(7):
+        await served.cluster.apply(KvPut(f"a/{number}", b""))
+    counted = await served.get("/v1/coordd/keys/count?prefix=a/")
+    assert counted.json == {"Count": 7, "More": False}
+    await served.cluster.apply(KvPut("a/0", b"changed"))
+    await served.cluster.apply(KvPut("a/new", b""))
+    deleted = await served.ask("DELETE", f"/v1/kv/a/?recurse&until={counted.headers['x-consul-index']}")
+    assert deleted.json is True
+    assert (await served.get("/v1/kv/a/?keys")).json == ["a/0", "a/new"]
+    assert (await served.ask("DELETE", "/v1/kv/a/?recurse&until=x")).status == 400
+
+    for number in range(9):
+        await served.cluster.apply(KvPut(f"b/{number}", b""))
+    await served.cluster.apply(KvPut("b/more", b""))
+    assert (await served.get("/v1/coordd/keys/count?prefix=b/")).json == {"Count": 9, "More": True}
+
+
+async def test_a_server_that_can_not_search_keys_finds_no_wrong_ones(monkeypatch: pytest.MonkeyPatch) -> None:
+    def of_earlier_version(keys: Iterable[str], query: KvList, following: str = "") -> Keys:
+        return views.folded_keys(keys, msgspec.structs.replace(query, containing=""), following)
+
+    served = Served()
+    await served.cluster.apply(KvPut("a/b", b""))
+    monkeypatch.setattr(
+        "coordd.state.queries.views", SimpleNamespace(**vars(views) | {"folded_keys": of_earlier_version})
+    )
+    answer = await served.get("/v1/coordd/keys?containing=limit")
+    assert answer.status == 501
+
+
+async def test_the_page_is_told_of_the_dashboard(served: Served) -> None:
+    found = (await served.get("/ui/settings.json")).json
+    assert found == {"Datacenter": "dc1", "DashboardURL": served.agent.dashboard_url}
+
+
+async def test_the_page_names_all_its_modules_so_that_a_browser_fetches_them_at_once() -> None:
+    start = (resources.files("coordd_agent.ui") / "index.html").read_text()
+    modules = {file.name for file in resources.files("coordd_agent.ui").iterdir() if file.name.endswith(".js")}
+    assert set(re.findall(r'(?:src|href)="(\w+\.js)"', start)) == modules
+
+
+# --- checks ------------------------------------------------------------------------------------------------------------
+
+
+async def test_the_time_stands_beside_each_status(served: Served) -> None:
+    http = CheckDefinition("http", "HTTP", "critical", "web")
+    for command in (
+        RaiseFeatureLevel(1, 7),
+        Register("n1", "10.0.0.1", services=(ServiceDefinition("web", "web"),), checks=(http,)),
+        Register("n2", "10.0.0.2"),
+        SetNodeStatus(1, (NodeStatus("n1", "passing"), NodeStatus("n2", "passing"))),
+    ):
+        await served.cluster.apply(command)
+
+    async def checks(query: str = "") -> list[tuple[str, str]]:
+        all_found = (await served.get(f"/v1/coordd/checks{query}")).json
+        found = [one for one in all_found if one["Node"] != "here"]  # from before the level
+        assert all(one["Since"].startswith("20") for one in found)
+        return [(one["Node"], one["CheckID"]) for one in found]
+
+    assert await checks() == [("n1", "http"), ("n1", "serfHealth"), ("n2", "serfHealth")]
+    assert sorted(await checks("?service=web")) == [("n1", "http"), ("n1", "serfHealth")]
+    assert await checks("?node=N2") == [("n2", "serfHealth")]
+    assert await checks("?status=critical") == [("n1", "http")]
+    assert await checks("?service=web&status=passing") == [("n1", "serfHealth")]
+    (trouble,) = (await served.get("/v1/coordd/troubles")).json["Services"]
+    assert trouble["Since"].startswith("20")
+    assert "Since" not in (await served.get("/v1/health/node/n1")).text
+
+
+# --- locks -------------------------------------------------------------------------------------------------------------
+
+
+async def _held() -> Served:
+    served = Served()
+    for command in (
+        RaiseFeatureLevel(1, 7),
+        Register("n1", "10.0.0.1"),
+        CreateSession("consul", "n1", "web-1", ttl_ms=10_000, node_checks=()),
+        CreateSession("ours", "", "job (h2)", ttl_ms=10_000, node_checks=()),
+        KvPut("app/leader", b"", acquire="consul"),
+        LockAcquire("job", "ours"),
+    ):
+        await served.cluster.apply(command)
+    return served
+
+
+async def test_keys_that_are_locked_through_consuls_api_are_in_the_list() -> None:
+    served = await _held()
+    job, key = (await served.get("/v1/coordd/locks")).json
+    assert job.pop("Token") > 0
+    assert job == {
+        **{"Name": "job", "Key": False, "Holder": "ours", "HolderName": "job (h2)", "HolderNode": "", "Waiters": []}
+    }
+    assert key == {
+        **{"Name": "app/leader", "Key": True, "Holder": "consul", "HolderName": "web-1", "HolderNode": "n1"},
+        **{"Token": 0, "Waiters": []},
+    }
+
+
+async def test_both_kinds_are_freed_with_a_reason() -> None:
+    served = await _held()
+    for body in ({"Name": "job"}, {"Name": "app/leader", "Key": True}):
+        path = "/v1/coordd/locks/release"
+        assert (await served.ask("PUT", path, json.dumps(body).encode())).status == 400  # without a reason
+        got = await served.ask("PUT", path, json.dumps(body | {"Reason": "its host is down"}).encode())
+        assert (got.status, got.json) == (200, True)
+        assert (await served.ask("PUT", path, json.dumps(body | {"Reason": "again"}).encode())).json is False
+    found = served.cluster.world.value(ListLocks(keys=True))
+    assert [one.name for one in found.locks if one.holder] == []  # type: ignore[union-attr]
+
+
+# --- the timeline ------------------------------------------------------------------------------------------------------
+
+
+async def _report(served: Served, status: CheckStatus) -> None:
+    check = CheckDefinition("http", "HTTP", status, "web1", "refused")
+    services = (ServiceDefinition("web1", "web"),)
+    await served.cluster.apply(Register("n1", "10.0.0.1", services=services, checks=(check,)))
+
+
+async def test_what_happened_to_a_service(served: Served) -> None:
+    await served.cluster.apply(RaiseFeatureLevel(1, 7))
+    for status in ("passing", "critical", "passing"):
+        await _report(served, status)  # type: ignore[arg-type]
+    found = (await served.get("/v1/coordd/timeline?service=web&last=10m")).json
+    assert [(one["Kind"], one["What"]) for one in found["Rows"]] == [
+        *(("check", "passing"), ("check", "critical"), ("service", "registered"), ("node", "joined"))
+    ]
+    critical = found["Rows"][1]
+    assert critical.pop("Time").startswith("20")
+    assert critical.pop("Index") > 0
+    assert critical == {
+        **{"Kind": "check", "Name": "http", "What": "critical", "Node": "n1", "Service": "web", "Text": "refused"}
+    }
+    assert found["Next"] == ""
+
+    first = await served.get("/v1/coordd/timeline?node=n1&limit=3")
+    assert len(first.json["Rows"]) == 3
+    second = (await served.get(f"/v1/coordd/timeline?node=n1&after={first.json['Next'].replace(' ', '+')}")).json
+    assert [*first.json["Rows"], *second["Rows"]] == (await served.get("/v1/coordd/timeline?node=n1")).json["Rows"]
+    await asyncio.sleep(0.002)
+    assert (await served.get("/v1/coordd/timeline?last=1ms")).json == {"Rows": [], "Next": ""}
+
+    index = first.headers["x-consul-index"]
+    waiting = asyncio.create_task(served.get(f"/v1/coordd/timeline?limit=1&index={index}&wait=10m"))
+    await asyncio.sleep(0.01)
+    await _report(served, "warning")
+    assert (await waiting).json["Rows"][0]["What"] == "warning"
+
+
+@pytest.mark.parametrize("wrong", ["last=soon", "limit=x", "after=x", "service=a&node=b", "key=app/"])
+async def test_what_makes_no_sense_is_refused(wrong: str) -> None:
+    found = await Served().get(f"/v1/coordd/timeline?{wrong}")
+    assert found.status == (500 if wrong.startswith("key") else 400)
+    assert found.text
+
+
+# --- readiness ---------------------------------------------------------------------------------------------------------
+
+
+async def test_an_agent_is_ready_once_the_cluster_has_taken_it_in(served: Served) -> None:
+    """One that is locked out answers too, so an open port tells nothing."""
+    served.agent.syncer.was_held = False
+    assert (await served.get("/v1/coordd/ready")).status == 503
+    await served.agent.syncer._round()
+    assert (await served.get("/v1/coordd/ready")).json == "ready"
+    served.agent.syncer.node_unknown()
+    assert (await served.get("/v1/coordd/ready")).status == 200, "it still answers DNS, whatever the servers do"
+
+
+async def test_an_agent_that_starts_without_servers_is_ready_if_it_was_taken_in_before(served: Served) -> None:
+    served.agent.syncer.was_held, served.agent.syncer.was_held_before = False, True
+    assert (await served.get("/v1/coordd/ready")).status == 503, "a server can say it"
+    served.cluster.connected = frozenset()
+    assert (await served.get("/v1/coordd/ready")).status == 200
+
+
+# --- keys --------------------------------------------------------------------------------------------------------------
+
+
+async def test_a_folder_of_any_size_is_deleted(served: Served) -> None:
+    served.cluster.world = World(limits=Limits(rows_for_one_command=2))
+    for key in ("a/1", "a/2", "a/3", "a/4", "a/5", "b"):
+        served.cluster.world.done(KvPut(key, b""))
+    assert (await served.ask("DELETE", "/v1/kv/a/?recurse")).json is True
+    assert (await served.get("/v1/kv/?keys")).json == ["b"]

@@ -1,0 +1,151 @@
+"""Figures and targets for Prometheus."""
+
+import asyncio
+import contextlib
+import json
+from collections.abc import AsyncGenerator
+from typing import cast
+
+import pytest
+from prometheus_client.parser import text_string_to_metric_families
+
+from coordd.errors import DeniedError
+from coordd.messages.client import Info, InfoRequest
+from coordd_agent.consul import metrics
+from coordd_agent.consul.metrics import exposition
+from coordd_agent.httpserver.reply import Reply
+from coordd_agent.httpserver.request import Incoming
+from tests.unit.agent.consul.served import Served
+
+SAMPLES = {
+    ("coordd_agent_services", ()): 2.0,
+    ("coordd_agent_uptime_seconds", ()): 1.5,
+    ("coordd_agent_acl_enabled", ()): 0.0,
+    ("coordd_agent_dns_built_total", ()): 7.0,
+    ("coordd_agent_info", (("dns_address", "127.0.0.1:8600"), ("node", "here"))): 1.0,
+}
+
+
+def samples(text: str) -> dict[tuple[str, tuple[tuple[str, str], ...]], float]:
+    families = text_string_to_metric_families(text)
+    return {
+        (sample.name, tuple(sorted(sample.labels.items()))): sample.value
+        for family in families
+        for sample in family.samples
+    }
+
+
+async def test_figures_of_the_agent(served: Served) -> None:
+    for path in ("/metrics", "/v1/agent/metrics?format=prometheus"):
+        got = await served.get(path)
+        assert got.headers["content-type"].startswith("text/plain; version=")
+        assert samples(got.text) == SAMPLES
+    shown = (await served.get("/v1/agent/metrics")).json
+    assert {"Name": "coordd.agent.services", "Value": 2.0, "Labels": {}} in shown["Gauges"]
+    assert shown["Counters"][0]["Name"] == "coordd.agent.dns_built"
+
+
+@pytest.mark.parametrize(
+    ("accept", "kind"),
+    [
+        ("application/openmetrics-text; version=0.0.1,text/plain;version=0.0.4;q=0.5,*/*;q=0.1", "text/plain"),
+        ("text/html, text/plain ; Version=0.4.0", "text/plain"),
+        ("text/plain", "application/json"),
+        ("*/*", "application/json"),
+        (";;,,", "application/json"),
+    ],
+)
+async def test_prometheus_need_not_name_the_format(accept: str, kind: str) -> None:
+    got = await Served().get("/v1/agent/metrics", accept=accept)
+    assert got.headers["content-type"].startswith(kind)
+
+
+async def test_figures_come_again_and_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(metrics, "STREAM_S", 0.001)
+    reply = Served().application.answer(Incoming("GET", b"/v1/agent/metrics/stream", b""))
+    assert not isinstance(reply, Reply)
+    async with contextlib.aclosing(cast(AsyncGenerator[bytes], (await reply).body)) as summaries:
+        for _ in range(2):
+            summary = await asyncio.wait_for(anext(summaries), 30)
+            assert json.loads(summary)["Gauges"][0] == {"Name": "coordd.agent.services", "Value": 2.0, "Labels": {}}
+
+
+async def test_several_sources_have_a_label() -> None:
+    text = exposition("coordd", {"s1": {"term": 3, "role": "leader"}, "s2": {"term": 4}}, label="name").decode()
+    found = samples(text)
+    assert found["coordd_term", (("name", "s2"),)] == 4.0
+    assert found["coordd_info", (("name", "s1"), ("role", "leader"))] == 1.0
+
+
+async def test_names_have_the_units_of_prometheus_and_keep_those_they_had() -> None:
+    figures = {
+        "tick_late_ms_max": 250.0,
+        "oldest_entry_age_s": 3,
+        "fsync_ms": -1,
+        "state_digest": "ab",
+        "role": "leader",
+    }
+    found = samples(exposition("coordd", {"": figures}).decode())
+    assert found.pop(("coordd_fsync_seconds", ())) != 0  # NaN
+    assert found == {
+        ("coordd_tick_late_ms_max", ()): 250.0,
+        ("coordd_tick_late_max_seconds", ()): 0.25,
+        ("coordd_oldest_entry_age_s", ()): 3.0,
+        ("coordd_oldest_entry_age_seconds", ()): 3.0,
+        ("coordd_info", (("role", "leader"),)): 1.0,
+    }
+
+
+async def test_figures_of_the_servers(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+    answer = served.cluster._reply
+
+    async def reply(body: object, token: str) -> object:
+        return Info({"term": 7}) if isinstance(body, InfoRequest) else await answer(body, token)  # type: ignore[arg-type]
+
+    monkeypatch.setattr(served.cluster, "_reply", reply)
+    found = samples((await served.get("/metrics/servers")).text)
+    assert (found["coordd_term", (("name", "here"),)], found["coordd_up", (("name", "here"),)]) == (7.0, 1.0)
+
+
+async def test_a_server_that_does_not_answer_holds_up_no_figures(
+    served: Served, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(metrics, "SERVER_S", 0.01)
+    monkeypatch.setattr(served.cluster, "_reply", lambda body, token: asyncio.Event().wait())
+    assert samples((await served.get("/metrics/servers")).text)["coordd_up", (("name", "here"),)] == 0.0
+
+
+async def test_a_token_that_may_not_read_them_does_not_look_like_servers_that_are_down(
+    served: Served,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+
+    async def deny(body: object, token: str) -> object:
+        raise DeniedError("operator: read")
+
+    monkeypatch.setattr(served.cluster, "_reply", deny)
+    assert (await served.get("/metrics/servers")).status == 403
+
+
+async def test_targets(served: Served) -> None:
+    web = {"Service": "web", "Port": 80, "Tags": ["a", "b"], "Meta": {"path-x": "/m"}}
+    node = {"Node": "n1", "Address": "2001:db8::1", "NodeMeta": {"rack": "1"}}
+    await served.put("/v1/catalog/register", {**node, "Service": web, "Check": {"CheckID": "c", "Status": "warning"}})
+    await served.put("/v1/catalog/register", {**node, "Service": {"Service": "portless"}})
+    (target,) = (await served.get("/v1/coordd/http_sd")).json
+    assert target["targets"] == ["[2001:db8::1]:80"]
+    labels = target["labels"]
+    assert all(isinstance(value, str) for value in labels.values())
+    assert labels["__meta_consul_tags"] == ",a,b,"
+    assert labels["__meta_consul_health"] == "warning"
+    assert labels["__meta_consul_service_metadata_path_x"] == "/m"
+    await served.put("/v1/catalog/register", {**node, "Service": {"Service": "web", "Port": 80}})
+    await served.put(
+        "/v1/catalog/register",
+        {**node, "Check": {"CheckID": "_service_maintenance:web", "ServiceID": "web", "Status": "critical"}},
+    )
+    (target,) = (await served.get("/v1/coordd/http_sd")).json
+    assert target["labels"]["__meta_consul_tags"] == ",,"
+    assert target["labels"]["__meta_consul_health"] == "maintenance"
+    for query, count in (("service=web", 1), ("service=db", 0), ("tag=c", 0), ("node-meta=rack:1", 1)):
+        assert len((await served.get(f"/v1/coordd/http_sd?{query}")).json) == count

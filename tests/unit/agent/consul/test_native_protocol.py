@@ -1,0 +1,247 @@
+"""`coordd.client` and `coordctl` over HTTP, against the whole application."""
+
+import asyncio
+import queue
+import shutil
+import socket
+from collections.abc import AsyncIterator, Callable
+from contextlib import closing, nullcontext
+from pathlib import Path
+from typing import TypeVar
+
+import msgspec
+import pytest
+import pytest_asyncio
+
+from coordd.client import Fence, request_types
+from coordd.client.http_client import HttpClient, Tls
+from coordd.errors import ConfigError, ConflictError, CoorddError, DeniedError, LockLostError, TransportError
+from coordd.messages.client import PROTOCOL_VERSION, Error, InfoRequest, Ok, ReplyBody, Subscribe, View
+from coordd.messages.codec import decode_reply
+from coordd.messages.command import AclBootstrap, ServiceDefinition
+from coordd.messages.local import CheckSpec, LocalRequest, RegisterService, encode_local_request
+from coordd.messages.query import KvGet, KvPairs
+from coordd.services.check_kinds import KINDS, Kind
+from coordd_agent.httpserver.server import HttpServer
+from coordd_agent.httpserver.tls import Certificates
+from coordd_agent.settings import CheckSettings, HttpSettings, TlsSettings
+from coordd_cli.commands.access.certificates import create_authority, create_certificate
+from tests.unit.agent.consul.served import Served
+from tests.unit.agent.listening import refusing
+
+T = TypeVar("T")
+
+
+@pytest_asyncio.fixture
+async def served() -> AsyncIterator[tuple[Served, HttpClient]]:
+    served, listener = Served(), socket.create_server(("127.0.0.1", 0))
+    listener.setblocking(False)
+    async with HttpServer(served.application, HttpSettings(), listener) as server:
+        with HttpClient(server.address, timeout=30) as client:
+            yield served, client
+
+
+async def on_thread(work: Callable[[], T]) -> T:
+    return await asyncio.wait_for(asyncio.to_thread(work), 60)
+
+
+async def test_keys_and_locks(served: tuple[Served, HttpClient]) -> None:
+    _, client = served
+
+    def work() -> None:
+        assert client.kv_put("a", b"1").ok
+        with client.lock("job") as lock:
+            client.kv_put("a", b"2", fence=Fence("job", lock.token))
+            with pytest.raises(ConflictError):
+                client.lock("job", wait=0).acquire()
+        pair = client.kv_get("a")
+        assert pair is not None
+        assert pair.value == b"2"
+
+    await on_thread(work)
+
+
+async def test_a_fenced_write_that_is_refused_is_a_loss_at_once(served: tuple[Served, HttpClient]) -> None:
+    _, client = served
+
+    def work() -> None:
+        lock = client.lock("job", ttl=600)
+        lock.acquire()
+        fence = lock.fence
+        client.destroy_session(lock.session)
+        with pytest.raises(ConflictError):
+            client.kv_put("a", b"1", fence=fence)
+        with pytest.raises(LockLostError):
+            lock.check()
+
+    await on_thread(work)
+
+
+async def test_changes_are_shown(served: tuple[Served, HttpClient]) -> None:
+    _, client = served
+    seen: queue.SimpleQueue[View | CoorddError] = queue.SimpleQueue()
+
+    def show(view: View | CoorddError) -> None:
+        seen.put(view)
+        raise ZeroDivisionError  # the next views come all the same
+
+    def work() -> None:
+        client.kv_put("a", b"1")
+        subscribed = client.subscribe(KvGet("a"), show)
+        for value in (b"1", b"2"):
+            view = seen.get(timeout=30)
+            assert isinstance(view, View)
+            assert isinstance(view.value, KvPairs)
+            assert view.value.pairs[0].value == value
+            client.kv_put("a", b"2")
+        subscribed.end()
+
+    await on_thread(work)
+
+
+async def test_rights_are_those_of_the_token(served: tuple[Served, HttpClient]) -> None:
+    world, client = served
+    world.cluster.world.done(AclBootstrap("root", bytes(32)))
+    for work in (lambda: client.kv_put("a", b"1"), lambda: client.request(InfoRequest())):
+        with pytest.raises(DeniedError):
+            await on_thread(work)
+
+
+@pytest.mark.parametrize(
+    "check",
+    [
+        CheckSpec(disk="/etc/ssh/ssh_host_ed25519_key"),
+        CheckSpec(process="sshd"),
+        CheckSpec(tcp="127.0.0.1:1", tls=True, tls_ca_file="/etc/shadow"),
+    ],
+)
+async def test_checks_that_tell_what_a_host_has_need_a_setting(
+    check: CheckSpec, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    served = Served()
+    body = RegisterService(ServiceDefinition("web", "web"), (CheckSpec(ttl_ms=1000), check))
+    frame = encode_local_request(LocalRequest(PROTOCOL_VERSION, 1, "", 5000, body))
+
+    async def register() -> ReplyBody:
+        return decode_reply((await served.ask("POST", "/v1/coordd/request", frame)).body).body
+
+    refused = await register()
+    assert isinstance(refused, Error)
+    assert (refused.code, "checks.about_host_over_http" in refused.text) == ("denied", True)
+    assert not served.agent.registry.checks
+    for settings in (CheckSettings(about_host_over_http=True), CheckSettings(scripts="all")):
+        monkeypatch.setattr(served.agent.local.runner, "_settings", settings)
+        assert isinstance(await register(), Ok)
+
+
+@pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.field)
+async def test_each_kind_of_check_says_whether_it_may_come_over_http(kind: Kind) -> None:
+    check = msgspec.structs.replace(CheckSpec(), **{kind.field: "x"})
+    with pytest.raises(DeniedError) if kind.about_host else nullcontext():
+        Served().agent.local.demand_for_http([check])
+
+
+async def test_a_kind_of_check_can_not_leave_that_out() -> None:
+    with pytest.raises(TypeError, match="about_host"):
+        Kind("new", KINDS[0].target, "", "")  # type: ignore[call-arg]
+
+
+async def test_what_needs_a_connection_that_stays_is_refused(served: tuple[Served, HttpClient]) -> None:
+    _, client = served
+    with pytest.raises(TransportError, match="Subscribe"):
+        await on_thread(lambda: client.ask(request_types.request(Subscribe(1, KvGet("a")))))
+
+
+async def test_who_is_no_agent_is_told_apart() -> None:
+    with refusing() as port:
+        client = HttpClient(f"http://127.0.0.1:{port}")
+        with pytest.raises(TransportError, match="no agent can be reached"):
+            await on_thread(lambda: client.kv_get("a"))
+    for address in (
+        "ftp://x",
+        "unix:///run/x",
+        "http://",
+        "http://x:port",
+        "http://x:70000",
+        "http://x/?a",
+        "http://x#a",
+    ):
+        with pytest.raises(ConfigError, match="no address of an HTTP API"):
+            HttpClient(address)
+
+
+async def test_https_with_certificates_on_both_sides(tmp_path: Path) -> None:
+    authority = create_authority(tmp_path, "ours", 1)
+    shown = create_certificate(authority, tmp_path, "h1", 1, ["h1.example"], [], client=False)
+    own = create_certificate(authority, tmp_path, "ann", 1, [], [], client=True)
+    (tmp_path / "authorities").mkdir()
+    shutil.copy(authority.certificate, tmp_path / "authorities" / "any-name")
+    settings = TlsSettings(
+        address="", cert_file=shown.certificate, key_file=shown.key, client_ca_file=authority.certificate
+    )
+    certificates = {"cert_file": own.certificate, "key_file": own.key}
+    served, listener = Served(), socket.create_server(("127.0.0.1", 0))
+    listener.setblocking(False)
+    address = f"https://127.0.0.1:{listener.getsockname()[1]}"
+    async with HttpServer(served.application, HttpSettings(), listener, Certificates(settings).context):
+        for tls in (
+            Tls(authority.certificate, **certificates, server_name="h1.example"),
+            Tls(ca_dir=tmp_path / "authorities", **certificates, server_name="h1.example"),
+            Tls(**certificates, verify=False),
+        ):
+            with closing(HttpClient(address, tls=tls)) as client:
+                assert (await on_thread(lambda: client.kv_put("a", b"1"))).ok
+        for tls in (Tls(**certificates), Tls(authority.certificate, **certificates)):
+            with (
+                closing(HttpClient(address, tls=tls)) as client,
+                pytest.raises(TransportError, match="certificate verify failed"),
+            ):
+                await on_thread(lambda: client.kv_get("a"))
+        with (
+            closing(HttpClient(address, tls=Tls(verify=False))) as client,
+            pytest.raises(CoorddError, match="may demand a client's certificate"),
+        ):
+            await on_thread(lambda: client.kv_get("a"))
+
+
+async def test_files_for_https_that_can_not_be_used_are_named(tmp_path: Path) -> None:
+    (tmp_path / "empty").touch()
+    for tls in (
+        Tls(ca_file=tmp_path / "none"),
+        Tls(ca_file=tmp_path / "empty"),
+        Tls(ca_dir=tmp_path / "none"),
+        Tls(ca_dir=tmp_path),
+        Tls(cert_file=tmp_path / "none"),
+        Tls(key_file=tmp_path / "none"),
+        Tls(cert_file=tmp_path / "empty", key_file=tmp_path / "none"),
+    ):
+        with pytest.raises(ConfigError, match=str(tmp_path)):
+            HttpClient("https://127.0.0.1:1", tls=tls)
+
+
+async def test_an_agent_behind_a_proxy_is_asked_below_its_path_with_the_proxys_password() -> None:
+    asked: list[bytes] = []
+
+    async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        asked.append(await reader.readuntil(b"\r\n\r\n"))
+        writer.write(b"HTTP/1.0 404 Not Found\r\n\r\n")
+        writer.close()
+
+    async with await asyncio.start_server(answer, "127.0.0.1", 0) as proxy:
+        netloc = f"127.0.0.1:{proxy.sockets[0].getsockname()[1]}"
+        for address, auth in ((f"http://ann:p%40ss@{netloc}/a%20b/c/", ""), (f"{netloc}/a%20b/c", "ann:p@ss")):
+            client = HttpClient(address, auth=auth, token="secret")
+            with pytest.raises(TransportError, match=f"http://{netloc}/a%20b/c answered 404"):
+                await on_thread(lambda: client.kv_get("a"))  # noqa: B023
+    for request in asked:
+        assert request.startswith(b"POST /a%20b/c/v1/coordd/request HTTP/1.1\r\n")
+        assert b"\r\nAuthorization: Basic YW5uOnBAc3M=\r\n" in request
+        assert b"\r\nX-Consul-Token: secret\r\n" in request
+
+
+async def test_a_request_of_very_many_values_is_refused_before_it_is_read() -> None:
+    frame = encode_local_request(
+        LocalRequest(1, 1, "", 1000, RegisterService(ServiceDefinition("w", "w", ("",) * 40_000)))
+    )
+    got = await Served().ask("POST", "/v1/coordd/request", frame)
+    assert (got.status, "values in one request" in got.text) == (400, True)

@@ -1,0 +1,148 @@
+"""The operator's endpoints in Consul's form."""
+
+from urllib.parse import quote
+
+import pytest
+
+from coordd.messages.client import RemoveServersRequest, TransferRequest
+from coordd.messages.command import KvPut, Register, ServiceDefinition
+from tests.unit.agent.consul.served import Served
+
+SETTINGS = "/v1/operator/autopilot/configuration"
+PEER = "/v1/operator/raft/peer"
+
+
+async def test_the_servers(served: Served) -> None:
+    got = await served.get("/v1/operator/raft/configuration")
+    server = served.cluster.server.id
+    assert got.json == {
+        "Servers": [
+            {
+                "ID": server,
+                "Node": "a",
+                "Address": "127.0.0.1:8300",
+                "Leader": True,
+                "ProtocolVersion": "3",
+                "Voter": True,
+                "LastIndex": 9,
+            }
+        ],
+        "Index": 0,
+    }
+    assert (await served.ask("DELETE", f"{PEER}?address=127.0.0.1:8300")).status == 200
+    assert (await served.ask("POST", f"/v1/operator/raft/transfer-leader?id={quote(server)}")).json == {"Success": True}
+    assert served.cluster.bodies[-2:] == [RemoveServersRequest((server,)), TransferRequest(server)]
+
+
+async def test_health_is_a_status_too(served: Served) -> None:
+    got = await served.get("/v1/operator/autopilot/health")
+    (server,) = got.json["Servers"]
+    assert (got.status, got.json["Healthy"], server["SerfStatus"], server["LastContact"]) == (200, True, "alive", "5ms")
+    served.cluster.healthy = False
+    got = await served.get("/v1/operator/autopilot/health")
+    assert (got.status, got.json["Servers"][0]["SerfStatus"]) == (429, "failed")
+    state = (await served.get("/v1/operator/autopilot/state")).json
+    assert state["Voters"] == [state["Leader"]] == list(state["Servers"])
+    shown = (await served.get("/v1/agent/self")).json["Config"]["Version"]
+    assert server["Version"] == state["Servers"][server["ID"]]["Version"] == shown != ""
+
+
+async def test_settings_are_kept_with_an_index(served: Served) -> None:
+    assert (await served.get(SETTINGS)).json["LastContactThreshold"] == "200ms"
+    given = {"CleanupDeadServers": False, "LastContactThreshold": "1m", "serverstabilizationtime": 5 * 10**9}
+    assert (await served.put(f"{SETTINGS}?cas=7", given)).json is False
+    assert (await served.put(f"{SETTINGS}?cas=0", given)).json is True
+    shown = (await served.get(SETTINGS)).json
+    assert shown["CleanupDeadServers"] is False
+    assert (shown["LastContactThreshold"], shown["ServerStabilizationTime"]) == ("1m0s", "5s")
+    assert (await served.put(f"{SETTINGS}?cas={shown['ModifyIndex']}", {})).json is True
+    assert (await served.get(SETTINGS)).json["CleanupDeadServers"] is True
+
+
+async def test_who_does_not_know_our_setting_leaves_it_as_it_is(served: Served) -> None:
+    assert (await served.get(SETTINGS)).json["Admit"] is False
+    assert (await served.put(SETTINGS, {"Admit": True})).json is True
+    assert (await served.put(SETTINGS, {"MinQuorum": 3})).json is True
+    assert (await served.get(SETTINGS)).json["Admit"] is True
+
+
+async def test_how_much_there_is(served: Served) -> None:
+    web = ServiceDefinition("web1", "web"), ServiceDefinition("web2", "Web")
+    served.cluster.world.done(Register("here", "10.0.0.1", services=web))
+    usage = (await served.get("/v1/operator/usage")).json["Usage"]["dc1"]
+    assert (usage["Nodes"], usage["Services"], usage["ServiceInstances"]) == (1, 1, 2)
+
+
+@pytest.mark.parametrize(
+    ("method", "target", "body", "status", "text"),
+    [
+        ("DELETE", PEER, b"", 400, "Must specify either ?id"),
+        ("DELETE", f"{PEER}?id=a&address=b", b"", 400, "Must specify only one of ?id or ?address"),
+        ("DELETE", f"{PEER}?id=nope", b"", 500, 'id "nope" was not found in the Raft configuration'),
+        ("DELETE", f"{PEER}?id=", b"", 500, 'id "" was not found in the Raft configuration'),
+        ("PUT", f"{SETTINGS}?cas=", b"{}", 400, 'parsing cas value: strconv.ParseUint: parsing "": invalid syntax'),
+        ("PUT", f"{SETTINGS}?cas=x", b"{}", 400, 'parsing "x": invalid syntax'),
+        ("PUT", SETTINGS, b'{"Foo": 1}', 400, 'Error parsing autopilot config: json: unknown field "Foo"'),
+        ("PUT", SETTINGS, b'{"MaxTrailingLogs": -1}', 400, "Error parsing autopilot config: json: cannot unmarshal"),
+        ("PUT", f"{SETTINGS}?cas=0", b'{"ModifyIndex": -1}', 400, "parsing autopilot config: json: cannot unmarshal"),
+        ("PUT", SETTINGS, b'{"MaxTrailingLogs": 18446744073709551615}', 400, "config: the numbers"),
+        ("PUT", SETTINGS, b'{"ServerStabilizationTime": ["x"]}', 400, r"""ParseFloat: parsing "[\"x\"]": invalid"""),
+        ("GET", "/v1/operator/keyring", b"", 500, "there is no keyring"),
+        ("GET", "/v1/operator/keyring?relay-factor=x", b"", 400, "Error parsing relay factor"),
+        ("GET", "/v1/operator/keyring?relay-factor=6", b"", 400, "Relay factor must be in range: [0, 5]"),
+        ("GET", "/v1/operator/keyring?local-only=x", b"", 400, 'parsing local-only: strconv.ParseBool: parsing "x"'),
+        ("PUT", "/v1/operator/keyring?local-only=true", b"{}", 400, "local-only can only be set for list requests"),
+        ("PUT", "/v1/operator/keyring?relay-factor=x", b"{", 400, "Request decode failed: unexpected EOF"),
+        ("POST", "/v1/operator/keyring", b'{"Key": "bogus"}', 500, "illegal base64 data at input byte 4"),
+        ("POST", "/v1/operator/keyring", '{"Key": "éééé"}'.encode(), 500, "illegal base64 data at input byte 4"),
+        ("PUT", "/v1/operator/keyring", b'{"Key": "AAAA"}', 500, "there is no keyring"),
+    ],
+)
+async def test_what_is_refused(method: str, target: str, body: bytes, status: int, text: str) -> None:
+    got = await Served().ask(method, target, body)
+    assert got.status == status
+    assert text in got.text
+
+
+async def test_untouched_settings_have_an_index_that_can_be_compared(served: Served) -> None:
+    first = (await served.get(SETTINGS)).json
+    assert (first["CreateIndex"], first["ModifyIndex"]) == (1, 1)
+    assert (await served.put(f"{SETTINGS}?cas=1", {"MaxTrailingLogs": 9})).json is True
+    assert (await served.put(f"{SETTINGS}?cas=1", {"MaxTrailingLogs": 8})).json is False
+
+
+# --- the state as a file -----------------------------------------------------------------------------------------------
+
+
+async def test_a_state_is_saved_and_restored(served: Served) -> None:
+    served.cluster.world.done(KvPut("a", b"1"))
+    saved = await served.get("/v1/snapshot")
+    assert (saved.status, saved.headers["content-type"], saved.body[:2]) == (200, "application/x-gzip", b"\x1f\x8b")
+    assert saved.index == served.cluster.world.index
+    served.cluster.world.done(KvPut("a", b"2"))
+    restored = await served.put("/v1/snapshot", saved.body)
+    assert (restored.status, restored.body) == (200, b"")
+    assert (await served.get("/v1/kv/a?raw")).body == b"1"
+
+
+@pytest.mark.parametrize(
+    ("target", "body", "text"),
+    [
+        ("/v1/snapshot", b"not a snapshot", "failed to decompress snapshot: gzip: invalid header"),
+        ("/v1/snapshot", b"", "failed to decompress snapshot: EOF"),
+        ("/v1/snapshot?stale", b"x", "stale not allowed for restore"),
+    ],
+)
+async def test_which_archives_are_refused(served: Served, target: str, body: bytes, text: str) -> None:
+    applied = served.cluster.world.index
+    got = await served.put(target, body)
+    assert (got.status, got.text) == (500, text)
+    assert served.cluster.world.index == applied
+
+
+async def test_a_damaged_file_changes_nothing(served: Served) -> None:
+    saved = bytearray((await served.get("/v1/snapshot")).body)
+    saved[len(saved) // 2] ^= 1
+    applied = served.cluster.world.index
+    assert (await served.put("/v1/snapshot", bytes(saved))).status == 500
+    assert served.cluster.world.index == applied

@@ -1,0 +1,92 @@
+"""Names with empty parts and dots in them: each is reached, and none is taken for another."""
+
+from urllib.parse import quote
+
+import pytest
+
+from coordd.messages.command import KvPut
+from tests.unit.agent.consul.served import Served
+
+NAMES = ("/a", "a//b", "//", "a/", "a//", "http://10.0.0.1:80/x", "a/../b", "a/./b", "..", ".", "/", "a/b")
+
+
+@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("way", ["/v1/kv/{}?", "/v1/kv/?key={}&"])
+async def test_each_key_is_reached_and_no_other(served: Served, name: str, way: str) -> None:
+    for other in {*NAMES, "a", "b"} - {name}:
+        served.cluster.world.done(KvPut(other, b"other"))
+    target = way.format(quote(name, safe="").replace(".", "%2E"))
+    assert (await served.get(f"{target}raw")).status == 404
+    assert (await served.put(f"{target}flags=7", b"1")).json is True
+    assert (await served.get(target)).json[0]["Key"] == name
+    assert (await served.get(f"{target}raw")).body == b"1"
+    assert (await served.ask("DELETE", f"{target}cas=1")).json is False
+    assert (await served.ask("DELETE", target)).json is True
+    assert (await served.get(target)).status == 404
+    left = (await served.get("/v1/kv/?recurse")).json
+    assert {one["Key"] for one in left} == {*NAMES, "a", "b"} - {name}
+    assert {one["Value"] for one in left} == {"b3RoZXI="}
+
+
+async def test_keys_of_any_bytes_are_reached_by_the_names_that_the_page_is_given(served: Served) -> None:
+    for key in ("%FF%FEx", "%80", "%EF%BF%BD"):
+        assert (await served.put(f"/v1/kv/{key}", key.encode())).json is True
+        assert (await served.get(f"/v1/kv/?key={key}&raw")).body == key.encode()
+    for name in (await served.get("/v1/coordd/keys")).json["Keys"]:
+        assert (await served.ask("DELETE", f"/v1/kv/?key={quote(name, safe='')}")).json is True
+    assert (await served.get("/v1/kv/?keys")).json == []
+
+
+async def test_a_key_without_the_empty_parts_is_meant_unless_there_is_one_with_them(served: Served) -> None:
+    got = await served.put("/v1/kv/a//b?flags=7", b"1")
+    assert (got.status, got.headers["location"]) == (307, "/v1/kv/a/b?flags=7"), "a client sends the body again"
+    assert (await served.get("/v1/kv/?keys")).json == []
+    got = await served.get("/v1/kv//a/./b?raw")
+    assert (got.status, got.headers["location"]) == (301, "/v1/kv/a/b?raw")
+    served.cluster.world.done(KvPut("a//b", b"this"))
+    served.cluster.world.done(KvPut("a/b", b"other"))
+    assert (await served.get("/v1/kv/a//b?raw")).body == b"this"
+    assert (await served.put("/v1/kv/a//b", b"new")).json is True
+    assert (await served.get("/v1/kv/a%2F%2Fb?raw")).body == b"new"
+    assert (await served.get("/v1/kv/a//?keys")).json == ["a//b"]
+    assert (await served.ask("DELETE", "/v1/kv/a//?recurse")).json is True
+    assert (await served.get("/v1/kv/a/b?raw")).body == b"other"
+
+
+@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("safe", ["", "/"])
+async def test_whatever_id_a_service_has_it_can_be_deregistered(served: Served, name: str, safe: str) -> None:
+    for one in (name, "a", "x"):
+        check = {"CheckID": f"check {one}", "TTL": "1h"}
+        assert (
+            await served.put("/v1/agent/service/register", {"ID": one, "Name": "web", "Check": check})
+        ).status == 200
+    written = quote(name, safe=safe)
+    assert (await served.put(f"/v1/agent/service/maintenance/{written}?enable=true")).status == 200
+    assert (await served.put(f"/v1/agent/service/deregister/{written}")).status == 200
+    assert set((await served.get("/v1/agent/services")).json) == {"a", "x"}
+
+
+async def test_the_id_of_a_check_is_taken_as_written_too(served: Served) -> None:
+    for check in ("/a", "a"):
+        await served.put("/v1/agent/check/register", {"ID": check, "Name": "n", "TTL": "1h"})
+    assert (await served.put("/v1/agent/check/pass//a")).status == 200
+    checks = (await served.get("/v1/agent/checks")).json
+    assert {one: checks[one]["Status"] for one in checks} == {"/a": "passing", "a": "critical"}
+    assert (await served.put("/v1/agent/check/deregister//a")).status == 200
+    assert set((await served.get("/v1/agent/checks")).json) == {"a"}
+
+
+@pytest.mark.parametrize(
+    ("path", "moved"),
+    [
+        ("//v1/kv/a%2F%2Fb", "/v1/kv/a%2F%2Fb"),
+        ("/v1//kv/a", "/v1/kv/a"),
+        ("/v1/./kv/a", "/v1/kv/a"),
+        ("/v1/kv", "/v1/kv/"),
+    ],
+)
+async def test_the_rest_of_a_path_has_no_empty_parts(path: str, moved: str) -> None:
+    for method, status in (("GET", 301), ("PUT", 307), ("DELETE", 307)):
+        got = await Served().ask(method, path)
+        assert (got.status, got.headers["location"]) == (status, moved)

@@ -1,0 +1,327 @@
+"""What all reads have in common: waiting for a change, consistency, the agent's cache, and how an answer is written."""
+
+import asyncio
+import gzip
+import json
+import threading
+from collections.abc import Callable
+from functools import cache
+
+import pytest
+
+from coordd.errors import NoLeaderError
+from coordd.expressions import filters as expressions
+from coordd.expressions.parser import parse
+from coordd.expressions.schema import Shape, Test
+from coordd.messages.client import Read
+from coordd.messages.command import KvDelete, KvPut
+from coordd_agent.consul import caller as caller_module
+from coordd_agent.httpserver.request import Incoming
+from tests.unit.agent.consul.served import Got, Served
+from tests.unit.agent.fakes import eventually
+
+
+def ask(served: Served, target: str) -> "asyncio.Task[Got]":
+    return asyncio.ensure_future(served.get(target))
+
+
+async def settled(served: Served, count: int = 1) -> None:
+    await eventually(lambda: len(served.cluster.subscribed) == count)
+    for _ in range(10):
+        await asyncio.sleep(0)
+
+
+@pytest.mark.parametrize(
+    ("first", "target", "neighbour", "own"),
+    [
+        (KvPut("a", b"1"), "/v1/kv/a", KvPut("b", b""), KvPut("a", b"2")),
+        (None, "/v1/kv/missing", KvPut("missing2", b""), KvPut("missing", b"2")),
+        (KvPut("a", b"1"), "/v1/kv/a", KvPut("a/b", b""), KvDelete("a")),
+        (None, "/v1/kv/empty/?recurse", KvPut("empty", b""), KvPut("empty/x", b"2")),
+        (KvPut("p/a", b"1"), "/v1/kv/p/?keys", KvPut("q/a", b""), KvDelete("p/a")),
+    ],
+)
+async def test_a_change_wakes_those_who_wait_for_it_and_nobody_else(
+    served: Served, first: KvPut | None, target: str, neighbour: KvPut, own: KvPut | KvDelete
+) -> None:
+    if first is not None:
+        await served.cluster.apply(first)
+    before = await served.get(target)
+    joint = "&" if "?" in target else "?"
+    waiting = ask(served, f"{target}{joint}index={before.index}&wait=1m")
+    await settled(served)
+    await served.cluster.apply(neighbour)
+    for _ in range(10):
+        await asyncio.sleep(0)
+    assert not waiting.done()
+    await served.cluster.apply(own)
+    after = await asyncio.wait_for(waiting, 30)
+    assert after.index == served.cluster.world.index > before.index
+
+
+async def test_an_identical_write_wakes_nobody(served: Served) -> None:
+    await served.cluster.apply(KvPut("a", b"1"))
+    waiting = ask(served, f"/v1/kv/a?index={served.cluster.world.index}&wait=1m")
+    await settled(served)
+    await served.cluster.apply(KvPut("a", b"1"))
+    for _ in range(10):
+        await asyncio.sleep(0)
+    assert not waiting.done()
+    waiting.cancel()
+
+
+async def test_the_wait_has_an_end_and_the_answer_the_real_index(served: Served) -> None:
+    await served.cluster.apply(KvPut("a", b"1"))
+    got = await asyncio.wait_for(served.get("/v1/kv/a?index=99999&wait=10ms"), 30)
+    assert got.index == served.cluster.world.index
+
+
+async def test_waits_are_capped_and_end_at_different_times(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+    asked: list[Read] = []
+    ask_really = served.requests.ask
+
+    async def note(body: Read, token: str, budget_s: float) -> object:
+        asked.append(body)
+        return await ask_really(Read(body.query), token, budget_s)
+
+    monkeypatch.setattr(served.requests, "ask", note)
+    for wait in ("0s", "1s", *["99h"] * 5):
+        await served.get(f"/v1/kv/a?index=5&wait={wait}")
+    longest = [body.wait_ms for body in asked]
+    assert all(600_000 <= wait <= 600_000 * (1 + caller_module.JITTER) for wait in longest[2:])
+    assert len(set(longest[2:])) > 1
+    assert 300_000 <= longest[0] <= 300_000 * (1 + caller_module.JITTER)
+    assert 1_000 <= longest[1] < 1_100
+
+
+@pytest.mark.parametrize("target", ["/v1/kv/a", "/v1/kv/a?recurse", "/v1/session/list"])
+async def test_the_index_is_never_0(served: Served, target: str) -> None:
+    assert (await served.get(target)).index >= 1
+
+
+@pytest.mark.parametrize(
+    ("parameters", "consistency", "shown"),
+    [("", "default", "leader"), ("stale", "stale", "stale"), ("consistent", "consistent", "consistent")],
+)
+async def test_consistency_is_passed_on_and_shown(
+    served: Served, parameters: str, consistency: str, shown: str
+) -> None:
+    got = await served.get(f"/v1/kv/a?{parameters}")
+    assert got.headers["x-consul-effective-consistency"] == shown
+    assert [body.consistency for body in served.cluster.bodies if isinstance(body, Read)] == [consistency]
+
+
+async def test_a_bound_on_staleness_is_passed_on(served: Served) -> None:
+    await served.get("/v1/kv/a?max_stale=1500ms")
+    assert [body.max_stale_ms for body in served.cluster.bodies if isinstance(body, Read)] == [1500]
+
+
+@pytest.mark.parametrize(
+    ("target", "headers", "text"),
+    [
+        ("/v1/kv/a?index=x", {}, "Invalid index"),
+        ("/v1/kv/a?index=" + "9" * 5000, {}, "Invalid index"),
+        ("/v1/kv/a?index=-1", {}, "Invalid index"),
+        (f"/v1/kv/a?index={1 << 64}", {}, "Invalid index"),
+        ("/v1/kv/a?wait=x", {}, "Invalid wait time"),
+        ("/v1/kv/a?max_stale=x", {}, 'Invalid max_stale value "x"'),
+        ("/v1/kv/a?stale&consistent", {}, "Cannot specify ?stale with ?consistent, conflicting semantics."),
+        ("/v1/kv/a?cached&consistent", {}, "Cannot specify ?cached with ?consistent, conflicting semantics."),
+        ("/v1/kv/a", {"Cache-Control": "max-age=x"}, "Invalid Cache-Control header."),
+    ],
+)
+async def test_wrong_parameters_are_named(served: Served, target: str, headers: dict[str, str], text: str) -> None:
+    got = await served.get(target, **headers)
+    assert (got.status, got.text) == (400, text)
+
+
+async def test_a_wait_below_0_is_none_and_an_index_has_64_bits(served: Served) -> None:
+    for parameters in ("wait=-1s&max_stale=-1s", f"index={(1 << 64) - 1}&wait=1ms"):
+        assert (await served.get(f"/v1/catalog/nodes?{parameters}")).status == 200
+
+
+async def test_a_namespace_is_refused_where_consul_has_them(served: Served) -> None:
+    assert (await served.get("/v1/kv/a")).status == 404
+    for target, headers in (("/v1/kv/a?ns=team", {}), ("/v1/kv/a", {"X-Consul-Namespace": "team"})):
+        got = await served.get(target, **headers)
+        assert (got.status, got.text[-45:]) == (400, " - Namespaces are a Consul Enterprise feature")
+    assert (await served.get("/v1/catalog/gateway-services/x?ns=team")).status == 400
+    for path in ("/v1/catalog/register", "/v1/catalog/deregister"):
+        assert (await served.put(f"{path}?ns=team", {"Node": "x", "Address": "1"})).status == 400
+    assert (await served.get("/v1/kv/a?ns=")).status == 404
+    assert (await served.get("/v1/catalog/nodes?ns=team")).status == 200
+
+
+async def test_flags_that_exclude_one_another_are_named_in_order(served: Served) -> None:
+    got = await served.put("/v1/kv/a?cas=1&acquire=s&flags=2", "")
+    assert (got.status, got.text) == (400, "Conflicting flags: acquire=s&cas=1&flags=2")
+
+
+async def test_the_cache_answers_also_without_servers(served: Served) -> None:
+    services = "/v1/catalog/service/web"
+    first, second = await served.get(f"{services}?cached"), await served.get(f"{services}?cached")
+    assert [got.headers["x-cache"] for got in (first, second)] == ["MISS", "HIT"]
+    assert (first.headers.get("age"), second.headers["age"]) == (None, "0")
+    assert first.json == second.json
+    assert not served.cluster.bodies
+    served.cluster.connected, served.cluster.fault = frozenset(), NoLeaderError("gone")
+    assert (await served.get(f"{services}?cached")).json == first.json
+    assert (await served.get(services)).status == 500
+
+
+@pytest.mark.parametrize("target", ["/v1/kv/a", "/v1/kv/?keys", "/v1/session/list", "/v1/session/node/here"])
+async def test_keys_and_sessions_are_never_old(served: Served, target: str) -> None:
+    for _ in range(2):
+        got = await served.get(target + ("&" if "?" in target else "?") + "cached")
+        assert "x-cache" not in got.headers
+    assert len(served.cluster.bodies) == 2
+
+
+@pytest.mark.parametrize("other", [{"Cache-Control": "must-revalidate"}, {"X-Consul-Token": "another"}])
+async def test_a_cached_answer_is_for_one_token_that_takes_old_ones(served: Served, other: dict[str, str]) -> None:
+    await served.get("/v1/catalog/services?cached")
+    assert (await served.get("/v1/catalog/services?cached", **other)).headers["x-cache"] == "MISS"
+
+
+async def test_an_answer_is_indented_and_packed_if_asked(served: Served) -> None:
+    for number in range(50):
+        served.cluster.world.done(KvPut(f"k{number}", b"value"))
+    plain = await served.get("/v1/kv/?recurse")
+    pretty = await served.get("/v1/kv/?recurse&pretty")
+    packed = await served.get("/v1/kv/?recurse", **{"Accept-Encoding": "gzip, br"})
+    assert pretty.text == json.dumps(plain.json, indent=4) + "\n"
+    assert packed.headers["content-encoding"] == "gzip"
+    assert gzip.decompress(packed.body) == plain.body
+    for refused in ("gzip;q=0", "br, gzip; q=0.0, deflate", "gzipped"):
+        got = await served.get("/v1/kv/?recurse", **{"Accept-Encoding": refused})
+        assert "content-encoding" not in got.headers
+
+
+async def test_a_path_tells_its_methods(served: Served) -> None:
+    got = await served.ask("OPTIONS", "/v1/kv/a")
+    assert (got.status, got.headers["allow"], got.body) == (200, "OPTIONS,GET,PUT,DELETE", b"")
+    assert (await served.ask("OPTIONS", "/v1/query/x/execute")).json == {}
+    got = await served.ask("POST", "/v1/kv/a")
+    assert (got.status, got.headers["allow"], got.text) == (405, "OPTIONS,GET,PUT,DELETE", "method POST not allowed")
+
+
+async def test_the_parser_of_filters_is_loaded_beside_the_loop(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It takes 0.1 s, and this loop answers DNS too."""
+    threads = []
+
+    def parser() -> Callable[[str, Shape], Test]:
+        threads.append(threading.current_thread())
+        return parse
+
+    monkeypatch.setattr(expressions, "_parser", cache(parser))
+    for _ in range(2):
+        assert (await served.get("/v1/catalog/nodes?filter=Node==a")).status == 200
+    assert len(threads) == 1
+    assert threads[0] is not threading.main_thread()
+
+
+# --- general parameters ------------------------------------------------------------------------------------------------
+
+
+BOTH = "Cannot specify ?stale with ?consistent, conflicting semantics."
+SOMEBODY = "11111111-0000-0000-0000-000000000000"
+
+
+@pytest.mark.parametrize(
+    ("parameters", "text"),
+    [
+        ("wait=x&index=x&stale&consistent", BOTH),
+        ("wait=x&max_stale=x&stale&consistent", 'Invalid max_stale value "x"'),
+        ("wait=x&index=x", "Invalid Cache-Control header."),
+    ],
+)
+async def test_the_first_fault_is_told(parameters: str, text: str) -> None:
+    got = await Served().get(f"/v1/catalog/nodes?{parameters}", **{"Cache-Control": "max-age=x"})
+    assert (got.status, got.text) == (400, text)
+
+
+@pytest.mark.parametrize("age", ["0", "0s", "-5s"])
+async def test_no_age_is_no_wish_for_a_stale_answer(age: str) -> None:
+    got = await Served().get(f"/v1/catalog/nodes?max_stale={age}&consistent")
+    assert got.headers["x-consul-effective-consistency"] == "consistent"
+
+
+@pytest.mark.parametrize(
+    ("header", "status"),
+    [
+        ("no-cache", 200),
+        ("max-age", 200),
+        ("max-age=-5, stale-if-error=+30", 200),
+        ("public, max-age=", 400),
+        ("stale-if-error=1s", 400),
+        (f"max-age={1 << 63}", 400),
+    ],
+)
+async def test_ages_of_cached_answers(header: str, status: int) -> None:
+    assert (await Served().get("/v1/catalog/nodes", **{"Cache-Control": header})).status == status
+
+
+@pytest.mark.parametrize(
+    ("query", "headers", "token"),
+    [
+        ("token=a", {"x-consul-token": "b"}, "a"),
+        ("token=", {"x-consul-token": "b", "authorization": "Bearer c"}, "b"),
+        ("", {"authorization": "bearer  c d"}, "c"),
+        ("", {"authorization": "Bearer "}, ""),
+        ("", {"authorization": "Basic c"}, ""),
+    ],
+)
+async def test_which_token_counts(query: str, headers: dict[str, str], token: str) -> None:
+    assert Incoming("GET", b"/", query.encode(), headers).token == token
+
+
+async def test_of_several_values_the_first_counts() -> None:
+    """As in Consul, also if it is empty."""
+    assert (await Served().get("/v1/catalog/nodes?index=&index=x&wait=&wait=x")).status == 200
+
+
+async def test_a_query_string_that_cannot_be_decoded_is_refused() -> None:
+    for method in ("GET", "OPTIONS", "DELETE"):
+        got = await Served().ask(method, "/v1/catalog/nodes?filter=%zz")
+        assert (got.status, got.body) == (500, b"")
+
+
+@pytest.mark.parametrize(
+    ("method", "path"),
+    [
+        ("PUT", "/v1/kv/a"),
+        ("DELETE", "/v1/kv/a"),
+        ("PUT", f"/v1/session/renew/{SOMEBODY}"),
+        ("GET", "/v1/status/leader"),
+        ("GET", "/v1/status/peers"),
+        ("GET", "/v1/operator/raft/configuration"),
+        ("GET", "/v1/operator/autopilot/health"),
+    ],
+)
+async def test_they_count_for_more_than_reads_of_the_state(served: Served, method: str, path: str) -> None:
+    for parameters, status, text in (
+        ("index=x", 400, "Invalid index"),
+        ("stale&consistent", 400, BOTH),
+        ("dc=elsewhere", 500, "No path to datacenter"),
+    ):
+        got = await served.ask(method, f"{path}?{parameters}")
+        assert (got.status, got.text) == (status, text)
+        assert "x-consul-knownleader" not in got.headers
+
+
+@pytest.mark.parametrize("path", ["/v1/coordinate/datacenters", "/v1/agent/self", "/v1/catalog/datacenters"])
+async def test_others_do_without_a_datacenter(path: str) -> None:
+    assert (await Served().get(f"{path}?dc=elsewhere&index=x")).status == 200
+
+
+async def test_the_datacenters_are_told_in_spite_of_faults(served: Served) -> None:
+    got = await served.get("/v1/catalog/datacenters?stale&consistent", **{"Cache-Control": "max-age=x"})
+    assert (got.status, got.text) == (400, f'{BOTH}Invalid Cache-Control header.["dc1"]')
+    assert (await served.get("/v1/catalog/datacenters?max_stale=x")).text == 'Invalid max_stale value "x"["dc1"]'
+
+
+async def test_a_service_of_the_host_can_be_waited_for(served: Served) -> None:
+    assert (await served.put("/v1/agent/service/register", {"Name": "web"})).status == 200
+    assert (await served.get("/v1/agent/service/web?wait=x")).text == "Invalid wait time"
+    assert (await served.get("/v1/agent/service/web?index=x")).text == "Invalid index"
+    assert (await served.get("/v1/agent/service/web?stale&consistent")).status == 200

@@ -1,0 +1,211 @@
+"""Transactions in Consul's form: every operation, the list of errors, and that nothing is left of one that fails."""
+
+import base64
+from typing import Any
+
+import pytest
+
+from coordd.messages import levels
+from coordd.messages.client import Read
+from coordd.messages.command import KvPut, RaiseFeatureLevel
+from tests.unit.agent.consul.served import Got, Served
+
+NODE = {"Node": "n1", "Address": "10.5.0.1", "Meta": {"a": "b"}}
+
+
+def kv(verb: str, key: str, value: str = "", **given: object) -> dict[str, Any]:
+    return {"KV": {"Verb": verb, "Key": key, "Value": base64.b64encode(value.encode()).decode(), **given}}
+
+
+def node(verb: str, **given: object) -> dict[str, Any]:
+    return {"Node": {"Verb": verb, "Node": {**NODE, **given}}}
+
+
+def service(verb: str, **given: object) -> dict[str, Any]:
+    return {"Service": {"Verb": verb, "Node": "n1", "Service": {"ID": "s1", "Service": "web", **given}}}
+
+
+def check(verb: str, **given: object) -> dict[str, Any]:
+    return {"Check": {"Verb": verb, "Check": {"Node": "n1", "CheckID": "c1", "Name": "c", **given}}}
+
+
+async def txn(served: Served, *operations: object) -> Got:
+    return await served.put("/v1/txn", operations)
+
+
+async def errors(served: Served, *operations: object) -> list[tuple[int, str]]:
+    got = await txn(served, *operations)
+    assert got.status == 409, got
+    assert got.json["Results"] is None
+    return [(one["OpIndex"], one["What"]) for one in got.json["Errors"]]
+
+
+async def test_changes_and_reads_together(served: Served) -> None:
+    got = await txn(served, kv("set", "a", "1", Flags=7), kv("get", "a"), kv("delete", "a"), kv("get-tree", "a"))
+    assert got.status == 200
+    assert got.json["Errors"] is None
+    assert [one["KV"]["Value"] for one in got.json["Results"]] == [None, "MQ=="]
+    assert "Index" not in got.json
+
+
+async def test_one_that_only_reads_is_no_entry_of_the_log(served: Served) -> None:
+    served.cluster.world.done(KvPut("a", b"1"))
+    applied = served.cluster.world.machine.applied
+    got = await served.put("/v1/txn?stale", [kv("get", "a"), kv("get-or-empty", "b"), kv("check-not-exists", "b")])
+    assert [(one["KV"]["Key"], one["KV"]["Value"]) for one in got.json["Results"]] == [("a", "MQ=="), ("b", None)]
+    assert got.json["KnownLeader"] is True
+    assert got.headers["x-consul-knownleader"] == "true"
+    assert "x-consul-index" not in got.headers
+    assert served.cluster.world.machine.applied == applied
+    (asked,) = (body for body in served.cluster.bodies if isinstance(body, Read))
+    assert asked.consistency == "stale"
+
+
+async def test_all_errors_are_told_and_nothing_is_changed(served: Served) -> None:
+    session = await served.session()
+    served.cluster.world.done(KvPut("a", b"1"))
+    assert await errors(
+        served,
+        kv("set", "x"),
+        kv("cas", "a", Index=1),
+        kv("lock", "l", Session="gone"),
+        kv("unlock", "a", Session=session),
+        kv("get", "none"),
+    ) == [
+        (1, 'failed to set key "a", index is stale'),
+        (2, "failed session lookup: index error: UUID must be 36 characters"),
+        (3, 'failed to unlock key "a", lock isn\'t held, or is held by another session'),
+        (4, 'key "none" doesn\'t exist'),
+    ]
+    assert (await served.get("/v1/kv/x")).status == 404
+
+
+async def test_what_is_wrong_by_itself_is_refused_before_anything_is_tried(served: Served) -> None:
+    applied = served.cluster.world.machine.applied
+    assert await errors(
+        served, kv("set", ""), node("bogus"), node("set", ID="x"), service("set", Service=""), kv("get", "none")
+    ) == [
+        (0, "Must provide key"),
+        (2, "Bad node ID: uuid string is wrong length"),
+        (3, "Must provide service name with ID"),
+    ]
+    assert served.cluster.world.machine.applied == applied
+
+
+async def test_an_unknown_verb_fails_when_its_turn_comes(served: Served) -> None:
+    bogus = kv("bogus", "x"), node("bogus"), service("bogus"), check("bogus")
+    whats = [f'unknown {kind} verb "bogus"' for kind in ("KV", "Node", "Service", "Check")]
+    missing = len(bogus), 'key "none" doesn\'t exist'
+    for tried in ((), (kv("set", "x"),)):
+        assert await errors(served, *bogus, kv("get", "none"), *tried) == [*enumerate(whats), missing]
+    assert (await served.get("/v1/kv/x")).status == 404
+
+
+async def test_a_failed_condition_changes_nothing_for_later_steps(served: Served) -> None:
+    missing = "Missing node registration"
+    assert await errors(served, node("cas", ModifyIndex=1), service("set"), check("set"), node("get")) == [
+        (0, 'failed to set node "n1", index is stale'),
+        (1, missing),
+        (2, missing),
+        (3, 'node "n1" doesn\'t exist'),
+    ]
+
+
+async def test_a_node_is_not_looked_for_by_what_is_no_id() -> None:
+    fault = "node lookup by ID failed, wrong UUID: uuid string is wrong length for 'x'"
+    assert await errors(Served(), node("get", ID="x")) == [(0, fault)]
+
+
+async def test_nodes_services_and_checks(served: Served) -> None:
+    parts = service("set", Port=80), check("set", ServiceID="s1", Status="passing")
+    got = await txn(served, node("set"), *parts)
+    assert [list(one) for one in got.json["Results"]] == [["Node"], ["Service"], ["Check"]]
+    got = await txn(served, node("get"), service("get"), check("get"))
+    shown = [next(iter(one.values())) for one in got.json["Results"]]
+    assert (shown[0]["Address"], shown[1]["Port"], shown[2]["ServiceName"]) == ("10.5.0.1", 80, "web")
+    index = shown[0]["ModifyIndex"]
+    got = await txn(served, node("cas", ModifyIndex=index, Address="10.5.0.2"), service("cas", ModifyIndex=index))
+    assert got.json["Results"][0]["Node"]["Address"] == "10.5.0.2"
+    assert (await txn(served, check("delete"), service("delete"), node("delete"))).json["Results"] == []
+    assert await errors(served, node("get")) == [(0, 'node "n1" doesn\'t exist')]
+
+
+async def test_another_spelling_of_a_node_is_the_same_node(served: Served) -> None:
+    served.cluster.world.done(RaiseFeatureLevel(served.cluster.world.term, levels.SUPPORTED))
+    identity = "11111111-2222-3333-4444-555555555555"
+    await txn(served, node("set", Node="Foo", Address="10.0.0.1", ID=identity))
+    got = await txn(served, node("get", ID=identity.upper()), node("set", Node="foo", Address="10.0.0.2"))
+    assert [one["Node"]["Node"] for one in got.json["Results"]] == ["Foo", "Foo"], got
+
+
+async def test_what_the_catalog_refuses(served: Served) -> None:
+    assert await errors(served, service("set")) == [(0, "Missing node registration")]
+    await txn(served, node("set"))
+    assert await errors(served, check("set", ServiceID="gone")) == [(0, "Missing service registration")]
+    assert await errors(served, node("cas", ModifyIndex=1), node("delete-cas", ModifyIndex=1)) == [
+        (0, 'failed to set node "n1", index is stale'),
+        (1, 'failed to delete node "n1", index is stale'),
+    ]
+    assert await errors(served, node("cas")) == [(0, 'failed to set node "n1", index is stale')]
+    assert await errors(served, service("delete-cas", ModifyIndex=1), check("cas", ModifyIndex=1)) == [
+        (0, 'failed to delete service "s1" on node "n1", index is stale'),
+        (1, 'failed to set check "c1" on node "n1", index is stale'),
+    ]
+
+
+async def test_without_a_name_there_is_no_service_and_no_check(served: Served) -> None:
+    await txn(served, node("set"))
+    for kind, make, nameless in (
+        ("service", service, {"ID": "", "Service": ""}),
+        ("check", check, {"CheckID": "", "Name": ""}),
+    ):
+        assert (await txn(served, make("delete", **nameless))).json["Results"] == []
+        assert await errors(served, make("get", **nameless)) == [(0, f'{kind} "" on node "n1" doesn\'t exist')]
+        fault = f"failed inserting {kind}: object missing primary index"
+        assert await errors(served, make("set", **nameless)) == [(0, fault)]
+    assert (await txn(served, node("get"))).status == 200
+
+
+@pytest.mark.parametrize(
+    ("value", "fault"),
+    [("MQ=", 3), ("MQ", 0), ("TWFuM", 4), ("MQ==x", 4), ("=", 0), ("M===", 1), ("MQ=x", 2), ("MWE=x", 4), ("TWFu=", 4)],
+)
+async def test_where_a_value_is_no_base64(value: str, fault: int) -> None:
+    got = await Served().put("/v1/txn", [{"KV": {"Verb": "set", "Key": "a", "Value": value}}])
+    assert (got.status, got.text) == (400, f"Failed to parse body: illegal base64 data at input byte {fault}")
+
+
+@pytest.mark.parametrize(
+    ("body", "status", "text"),
+    [
+        (b"", 400, "Failed to parse body: EOF"),
+        (b"{", 400, "Failed to parse body: unexpected EOF"),
+        (b'[{"Nope": {}}]', 400, 'Failed to parse body: json: unknown field "Nope"'),
+        (b'[{"KV": {"Verb": "set", "Key": "a", "Flags": -1}}]', 400, "Failed to parse body: json: cannot unmarshal"),
+        (b'[{"KV": {"Verb": "set", "Key": "a", "Index": -1}}]', 400, "Failed to parse body: json: cannot unmarshal"),
+        ('[{"KV": {"Verb": "set", "Key": "a", "Value": "éééé"}}]'.encode(), 400, "illegal base64 data at input byte 0"),
+        (b'[{"KV": {"Verb": "delete", "Key": "a", "Value": "no!"}}]', 400, "illegal base64 data at input byte 2"),
+        (b"[" + b"{}," * 128 + b"{}]", 413, "Transaction contains too many operations (129 > 128)"),
+        (b"[" + b" " * 524_288 + b"]", 413, "txn_max_req_len"),
+    ],
+)
+async def test_bad_bodies(body: bytes, status: int, text: str) -> None:
+    got = await Served().put("/v1/txn", body)
+    assert got.status == status
+    assert text in got.text
+
+
+@pytest.mark.parametrize("body", [b"null", b"[]", b"[{}]"])
+async def test_nothing_to_do(body: bytes) -> None:
+    got = await Served().put("/v1/txn", body)
+    assert (got.status, got.json["Results"], got.json["Errors"]) == (200, [], None)
+
+
+async def test_servers_of_level_3_take_a_service_without_what_they_do_not_know(served: Served) -> None:
+    """Agents may be upgraded before the servers."""
+    served.cluster.supported = 3
+    service = {"ID": "w", "Service": "web", "Port": 7, "Locality": {"Region": "r"}}
+    asked = [{"Service": {"Verb": "set", "Node": "here", "Service": service}}]
+    got = await served.put("/v1/txn", asked)
+    assert (got.status, got.json["Errors"]) == (200, None)
+    assert [one["ServiceID"] for one in (await served.get("/v1/catalog/service/web")).json] == ["w"]

@@ -1,0 +1,77 @@
+"""A transaction whose first response was lost in a leader change still reports its results."""
+
+from typing import Any
+
+import pytest
+
+from coordd.messages.client import Body, ReplyBody, Written
+from coordd.messages.command import Command, KvDelete, KvPut
+from coordd.messages.results import Transacted, without_details
+from tests.unit.agent.consul.served import Served
+from tests.unit.agent.consul.test_txn import kv, node, service, txn
+
+
+def lose_response(served: Served, *meanwhile: Command) -> list[Transacted]:
+    """Answer the next transaction as servers answer its retry, after applying other commands.
+    Return a list that receives the lost result."""
+    lost: list[Transacted] = []
+    answer = served.cluster.answer
+
+    def deduplicated(body: Body, token: str = "") -> ReplyBody:
+        reply = answer(body, token)
+        if lost or not (isinstance(reply, Written) and isinstance(reply.result, Transacted)):
+            return reply
+        lost.append(reply.result)
+        for command in meanwhile:
+            served.cluster.run(command)
+        return Written(without_details(reply.result))
+
+    served.cluster.answer = deduplicated  # type: ignore[method-assign]
+    return lost
+
+
+@pytest.mark.parametrize(
+    ("operations", "meanwhile"),
+    [
+        ([kv("set", "a", "2", Flags=7)], ()),
+        ([kv("set", "a", "2", Flags=7)], (KvPut("a", b"3"),)),
+        ([kv("set", "new", "2")], (KvDelete("new"),)),
+        ([kv("set", "a", "2", Flags=1), kv("set", "a", "3", Flags=2)], ()),
+        ([kv("delete", "a")], ()),
+        ([kv("check-session", "b"), kv("set", "a", "2"), kv("get", "b")], (KvPut("a", b"3"),)),
+        ([kv("set", "a", "2"), kv("get-tree", "a"), kv("get-or-empty", "missing"), kv("delete", "b")], ()),
+        ([node("set"), service("set"), kv("set", "a", "2")], ()),
+    ],
+)
+async def test_committed_transaction_returns_the_results_that_were_lost(
+    served: Served, operations: list[Any], meanwhile: tuple[Command, ...]
+) -> None:
+    undisturbed = Served()
+    for one in (served, undisturbed):
+        await one.cluster.apply(KvPut("a", b"1"))
+        await one.cluster.apply(KvPut("b", b"1"))
+    expected = await txn(undisturbed, *operations)
+    undisturbed.cluster.world.close()
+    lost = lose_response(served, *meanwhile)
+    got = await txn(served, *operations)
+    assert lost
+    assert (got.status, got.json) == (200, expected.json)
+
+
+async def test_failed_transaction_is_retried_to_report_its_errors(served: Served) -> None:
+    lose_response(served)
+    got = await txn(served, kv("cas", "a", "1", Index=9))
+    assert (got.status, got.json["Errors"]) == (409, [{"OpIndex": 0, "What": 'failed to set key "a", index is stale'}])
+
+
+@pytest.mark.parametrize(
+    ("later", "meanwhile"), [([], (KvPut("b", b"2"),)), ([], (KvDelete("b"),)), ([kv("delete", "b")], ())]
+)
+async def test_value_that_has_changed_since_is_not_passed_off_as_the_result(
+    served: Served, later: list[Any], meanwhile: tuple[Command, ...]
+) -> None:
+    await served.cluster.apply(KvPut("b", b"1"))
+    lose_response(served, *meanwhile)
+    got = await txn(served, kv("set", "a", "1"), kv("get", "b"), *later)
+    assert got.status == 500
+    assert "took effect" in got.text

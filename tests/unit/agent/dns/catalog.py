@@ -1,0 +1,131 @@
+"""A catalog made by hand, in the place of the agent's cache: for the tests of DNS and its bench."""
+
+from collections.abc import Iterable
+from typing import Any
+
+from coordd.messages.client import ServerInfo
+from coordd.messages.command import CheckDefinition, CheckStatus, ServiceDefinition
+from coordd.messages.coordinate import Coordinate
+from coordd.messages.prepared_query import FindPreparedQuery, PreparedQueries, PreparedQuery, PreparedQueryInfo
+from coordd.messages.query import (
+    Catalog,
+    CatalogEntry,
+    CheckInfo,
+    Coordinates,
+    Health,
+    HealthEntry,
+    ListCoordinates,
+    ListNodes,
+    ListServices,
+    NodeCatalog,
+    NodeInfo,
+    Nodes,
+    Query,
+    QueryResult,
+    ServiceHealth,
+    ServiceInfo,
+    ServiceNames,
+)
+from coordd.types import make_server_id
+from coordd_agent.cluster.remote import NO_PATH, DistantQuery, JoinedNames, JoinedServers
+
+__all__ = ["HandmadeCatalog", "node", "server"]
+
+
+def node(name: str, address: str, meta: dict[str, str] | None = None, tagged: dict[str, str] | None = None) -> NodeInfo:
+    return NodeInfo(name, address, "", meta or {}, tagged or {}, 1, 1)
+
+
+def server(name: str, address: str) -> ServerInfo:
+    return ServerInfo(make_server_id(name, "0" * 32), f"{address}:8310", f"{address}:8311", "k" * 40, True, False)
+
+
+class HandmadeCatalog:
+    """Knows all it was given, and that there is nothing else; what is in `unknown` it can't get."""
+
+    def __init__(self) -> None:
+        self._nodes: dict[str, NodeInfo] = {}
+        self._services: dict[str, list[HealthEntry]] = {}
+        self._results: dict[Query, QueryResult] = {}
+        self.places: dict[str, Coordinate] = {}
+        self.prepared: dict[str, PreparedQuery] = {}
+        self.server_list: tuple[ServerInfo, ...] = ()
+        self.unknown: set[Query] = {ListServices()}
+        self.old = False
+        self.flooded = False
+        self.waited_for: list[Query] = []
+        self.joined: dict[str, HandmadeCatalog | None] = {}
+        """Other datacenters by name, the nearest first. None: it can't be reached."""
+
+    def add_node(self, info: NodeInfo) -> None:
+        self._nodes[info.node.lower()] = info
+        self._results.clear()
+
+    def add(
+        self, info: NodeInfo, service: ServiceDefinition, *statuses: CheckStatus, check_id: str = "c", **later: Any
+    ) -> None:
+        self.add_node(info)
+        checks = tuple(
+            CheckInfo(info.node, CheckDefinition(f"{check_id}{number}", "", status), service.name, service.tags, 1, 1)
+            for number, status in enumerate(statuses)
+        )
+        entry = HealthEntry(info, ServiceInfo(info.node, service, 1, 1, later={**later}), checks)
+        self._services.setdefault(service.name.lower(), []).append(entry)
+
+    def remove(self, service: str) -> None:
+        del self._services[service]
+        self._results.clear()
+
+    def peek(self, query: Query) -> QueryResult | None:
+        if query in self.unknown or self.old:
+            return None
+        if isinstance(query, JoinedNames):
+            return tuple(self.joined)
+        if isinstance(query, JoinedServers):
+            known = self.joined[query.datacenter]
+            return known.server_list if known is not None else None
+        if isinstance(query, DistantQuery):
+            there = self.joined[query.datacenter]
+            return there.peek(query.query) if there is not None else NO_PATH
+        if query not in self._results:
+            self._results[query] = self._result(query)
+        return self._results[query]
+
+    def fresh(self) -> bool:
+        return not self.old
+
+    def of_this_host(self, query: object) -> None:
+        return None
+
+    def crowded(self) -> bool:
+        return self.flooded
+
+    async def wait_for(self, queries: Iterable[Query]) -> None:
+        self.waited_for += queries
+        self.unknown -= set(queries)
+
+    def ages(self) -> dict[Query, float]:
+        return dict.fromkeys(self._results, 0.25)
+
+    def _result(self, query: Query) -> QueryResult:
+        if isinstance(query, ListCoordinates):
+            return Coordinates(tuple(self.places.items()))
+        if isinstance(query, FindPreparedQuery):
+            found = self.prepared.get(query.name)
+            return PreparedQueries((PreparedQueryInfo("id", found, 1, 1),) if found else ())
+        if isinstance(query, ServiceHealth) and query.address:
+            known = (entry for entries in self._services.values() for entry in entries)
+            return Health(tuple(entry for entry in known if entry.service.service.address == query.address))
+        if isinstance(query, ServiceHealth) and query.mesh:
+            known = (entry for entries in self._services.values() for entry in entries)
+            return Health(tuple(entry for entry in known if entry.service.mesh_for.lower() == query.service))
+        if isinstance(query, ServiceHealth):
+            return Health(tuple(self._services.get(query.service, ())))
+        if isinstance(query, NodeCatalog):
+            known = self._nodes.get(query.node)
+            return Catalog((CatalogEntry(known, (), ()),) if known else ())
+        if isinstance(query, ListServices):
+            return ServiceNames(tuple((name, ()) for name in self._services))
+        if isinstance(query, ListNodes):
+            return Nodes(tuple(self._nodes.values()))
+        raise NotImplementedError(query)

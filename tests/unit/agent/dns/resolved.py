@@ -1,0 +1,49 @@
+"""`unshare --net --mount python -m tests.unit.agent.dns.resolved PROGRAM`: systemd-resolved, as docs/dns.md configures it.
+
+It answers at 127.0.0.53:53, has a user of its own and reads the host's files: so it gets a network and files of its own. It
+asks nobody while no interface but loopback is up.
+"""
+
+import asyncio
+import subprocess
+import sys
+from pathlib import Path
+
+from coordd_agent.dns.resolver import Resolver
+from coordd_agent.dns.server import DnsServer, bind
+from coordd_agent.settings import DnsSettings
+from tests.unit.agent.dns.test_programs import catalog, check_names, running, shown
+
+OWN = """
+ip link set lo up
+ip link add one type veth peer name two
+ip link set one up
+ip link set two up
+ip address add 192.0.2.1/24 dev one
+mount -t tmpfs none /run
+mkdir -p /run/systemd/resolved.conf.d
+cp /etc/passwd /etc/group /run
+getent passwd systemd-resolve || echo "systemd-resolve:x:991:991::/:/bin/false" >> /run/passwd
+getent group systemd-resolve || echo "systemd-resolve:x:991:" >> /run/group
+echo "nameserver 127.0.0.53" > /run/resolv.conf
+mount --bind /run/passwd /etc/passwd
+mount --bind /run/group /etc/group
+mount --bind /run/resolv.conf /etc/resolv.conf
+"""
+
+
+async def main(program: str) -> None:
+    settings = DnsSettings()
+    async with asyncio.TaskGroup() as group:
+        resolver = Resolver(catalog(), settings)
+        async with DnsServer(resolver, bind("127.0.0.1:8600"), group.create_task), running(program):
+            await check_names(53, "127.0.0.53")
+            getent = await asyncio.create_subprocess_exec("getent", "hosts", "h1.node.coord", stdout=subprocess.PIPE)
+            told, _ = await getent.communicate()
+            assert told.split() == [b"10.0.0.1", b"h1.node.coord"]
+
+
+if __name__ == "__main__":
+    subprocess.run(["sh", "-e", "-c", OWN], check=True, stdout=subprocess.DEVNULL)
+    Path("/run/systemd/resolved.conf.d/coord.conf").write_text(shown("resolved", 8600), encoding="utf-8")
+    asyncio.run(main(sys.argv[1]))

@@ -1,0 +1,620 @@
+"""What each kind of name answers, asked with dnspython. The expectations are Consul's behaviour."""
+
+import dns.flags
+import dns.message
+import dns.rcode
+import dns.reversename
+import dns.rrset
+import msgspec
+import pytest
+
+from coordd.messages.command import CheckStatus, ServiceDefinition
+from coordd.messages.prepared_query import PreparedQuery
+from coordd.messages.query import ServiceHealth
+from coordd_agent.dns.packets import Transport
+from coordd_agent.settings import DnsSettings, ServiceTtl
+from tests.unit.agent.dns.asking import Asker, texts
+from tests.unit.agent.dns.catalog import HandmadeCatalog, node, server
+
+SOA = "coord. 0 IN SOA ns.coord. hostmaster.coord. "
+
+
+@pytest.fixture
+def catalog() -> HandmadeCatalog:
+    made = HandmadeCatalog()
+    h1 = node("h1", "10.0.0.1", {"rack": "r1"})
+    h2 = node("h2", "10.0.0.2")
+    h3 = node("h3", "fd00::3")
+    made.add(h1, ServiceDefinition("web1", "web", tags=("Blue", "v1.2"), port=80), "passing")
+    made.add(h2, ServiceDefinition("web2", "web", port=81, address="10.9.9.9", weight_warning=3), "warning")
+    made.add(h2, ServiceDefinition("web3", "web", tags=("blue",), port=82), "passing", "critical")
+    made.add(h3, ServiceDefinition("six", "six", port=6), "passing")
+    made.add(h1, ServiceDefinition("down", "down", port=1), "critical")
+    made.add(h1, ServiceDefinition("outside", "outside", port=5, address="db.example.com"), "passing")
+    made.add(h1, ServiceDefinition("inside", "inside", port=5, address="h2.node.coord"), "passing")
+    made.add(h1, ServiceDefinition("self", "self", port=5, address="self.service.coord"), "passing")
+    made.add(
+        h1,
+        ServiceDefinition(
+            "dual",
+            "dual",
+            port=9,
+            address="10.1.1.1",
+            tagged_addresses={"lan_ipv4": ("10.1.1.1", 9), "lan_ipv6": ("fd00::9", 9)},
+        ),
+        "passing",
+    )
+    made.add_node(node("rack.h9", "10.0.0.9"))
+    made.add_node(node("alias", "h1.node.coord"))
+    made.server_list = (
+        server("s1", "10.7.0.1"),
+        server("s2", "10.7.0.2"),
+        server("s3", "10.7.0.3"),
+        server("s4", "10.7.0.4"),
+    )
+    return made
+
+
+@pytest.fixture
+def asker(catalog: HandmadeCatalog) -> Asker:
+    return Asker(catalog)
+
+
+def is_no_such_name(reply: dns.message.Message, domain: str = "coord") -> bool:
+    soa = texts(reply.authority)
+    return (
+        reply.rcode() == dns.rcode.NXDOMAIN
+        and not reply.answer
+        and len(soa) == 1
+        and soa[0].startswith(f"{domain}. 0 IN SOA ns.{domain}. hostmaster.{domain}. ")
+        and soa[0].endswith(" 3600 600 86400 0")
+    )
+
+
+# --- services ---------------------------------------------------------------------------------------------------------
+
+
+def test_addresses_of_a_service_without_critical_instances(asker: Asker) -> None:
+    reply = asker.ask("web.service.coord")
+    assert texts(reply.answer) == ["web.service.coord. 0 IN A 10.0.0.1", "web.service.coord. 0 IN A 10.9.9.9"]
+    assert reply.flags & dns.flags.AA
+    assert reply.flags & dns.flags.RD
+    assert not reply.flags & dns.flags.RA
+    assert not reply.authority
+    assert not reply.additional
+
+
+IPV6 = "fd00" + "0" * 27
+RACK = 'h1.node.dc1.coord. TXT "rack=r1"'
+ANSWERS: dict[tuple[str, str], tuple[list[str], list[str]]] = {
+    ("WEB.Service.DC1.Coord", "A"): (["A 10.0.0.1", "A 10.9.9.9"], []),
+    ("web.service.consul", "A"): (["A 10.0.0.1", "A 10.9.9.9"], []),
+    ("web.service.dc1.dc.coord", "A"): (["A 10.0.0.1", "A 10.9.9.9"], []),
+    # A tag is all labels before the service.
+    ("blue.web.service.coord", "A"): (["A 10.0.0.1"], []),
+    ("_web._blue.service.coord", "A"): (["A 10.0.0.1"], []),
+    ("v1.2.web.service.coord", "A"): (["A 10.0.0.1"], []),
+    # SRV records point to nodes or addresses.
+    ("_web._tcp.service.coord", "SRV"): (
+        ["SRV 1 1 80 h1.node.dc1.coord.", "SRV 1 3 81 0a090909.addr.dc1.coord."],
+        ["0a090909.addr.dc1.coord. A 10.9.9.9", "h1.node.dc1.coord. A 10.0.0.1", RACK],
+    ),
+    # Tagged addresses choose the family.
+    ("dual.service.coord", "A"): (["A 10.1.1.1"], []),
+    ("dual.service.coord", "AAAA"): (["AAAA fd00::9"], []),
+    ("dual.service.coord", "ANY"): (["AAAA fd00::9"], []),
+    ("dual.service.coord", "SRV"): (
+        [f"SRV 1 1 9 {IPV6}9.addr.dc1.coord."],
+        [f"{IPV6}9.addr.dc1.coord. AAAA fd00::9", RACK],
+    ),
+    # Host names become aliases, which are the answer to every type.
+    **{("outside.service.coord", qtype): (["CNAME db.example.com."], []) for qtype in ("A", "CNAME", "MX", "HTTPS")},
+    ("inside.service.coord", "AAAA"): (["CNAME h2.node.coord.", "h2.node.coord. A 10.0.0.2"], []),
+    ("self.service.coord", "A"): (["A 10.0.0.1"], []),
+    ("self.service.dc1.coord", "AAAA"): (["CNAME self.service.coord.", "self.service.coord. A 10.0.0.1"], []),
+    ("outside.service.coord", "SRV"): (["SRV 1 1 5 db.example.com."], [RACK]),
+    ("inside.service.coord", "SRV"): (["SRV 1 1 5 h2.node.coord."], ["h2.node.coord. A 10.0.0.2", RACK]),
+    ("self.service.coord", "SRV"): (["SRV 1 1 5 h1.node.dc1.coord."], ["h1.node.dc1.coord. A 10.0.0.1", RACK]),
+    # Nodes come with their metadata.
+    ("H1.node.coord", "A"): (["A 10.0.0.1"], ['TXT "rack=r1"']),
+    ("h1.node.coord", "TXT"): (['TXT "rack=r1"'], []),
+    ("h1.node.coord", "ANY"): (["A 10.0.0.1", 'TXT "rack=r1"'], []),
+    ("rack.h9.node.dc1.coord", "A"): (["A 10.0.0.9"], []),
+    ("alias.node.coord", "A"): (
+        ["CNAME h1.node.coord.", "h1.node.coord. A 10.0.0.1", 'h1.node.coord. TXT "rack=r1"'],
+        [],
+    ),
+    # Addresses belong to a node, a service or a server.
+    ("1.0.0.10.in-addr.arpa", "PTR"): (["PTR h1.node.dc1.coord."], []),
+    ("9.9.9.10.in-addr.arpa", "PTR"): (["PTR web.service.dc1.coord."], []),
+    ("2.0.7.10.in-addr.arpa", "PTR"): (["PTR s2.node.dc1.coord."], []),
+    (dns.reversename.from_address("fd00::3").to_text(), "PTR"): (["PTR h3.node.dc1.coord."], []),
+}
+"""Answer and additional records without TTL and class. The owner is left out if it is the name in the question."""
+
+
+@pytest.mark.parametrize(("name", "qtype"), ANSWERS)
+def test_what_is_answered(asker: Asker, name: str, qtype: str) -> None:
+    reply = asker.ask(name, qtype)
+
+    def short(section: list[dns.rrset.RRset]) -> list[str]:
+        lines = [line.replace(" 0 IN ", " ") for line in texts(section)]
+        return sorted(line.removeprefix(f"{name.removesuffix('.')}. ") for line in lines)
+
+    assert (short(reply.answer), short(reply.additional)) == tuple(map(sorted, ANSWERS[name, qtype]))
+
+
+def test_names_end_as_the_question_does() -> None:
+    """So they become pointers into it also for resolvers that draw the case of each letter."""
+    catalog = HandmadeCatalog()
+    catalog.add(node("H1", "10.0.0.1", {"k": "v"}), ServiceDefinition("w", "w", port=1), "passing")
+    catalog.server_list = (server("S1", "10.7.0.1"),)
+    asker = Asker(catalog)
+    srv = asker.ask("w.service.CoOrD", "SRV")
+    assert texts(srv.answer) == ["w.service.CoOrD. 0 IN SRV 1 1 1 H1.node.dc1.CoOrD."]
+    assert texts(srv.additional)[0] == "H1.node.dc1.CoOrD. 0 IN A 10.0.0.1"
+    assert texts(asker.ask("CoOrD", "NS").answer) == ["CoOrD. 0 IN NS s1.node.dc1.coord."]
+    assert texts(asker.ask("x.CoOrD").authority)[0].startswith(SOA)
+
+
+def test_targets_answer_when_asked_on_their_own(asker: Asker) -> None:
+    for rrset in asker.ask("web.service.coord", "SRV").answer:
+        for record in rrset:
+            assert asker.ask(record.target.to_text()).answer
+
+
+@pytest.mark.parametrize("name", ["_web._tcp.coord", "_web._tcp.dc1.coord", "web.service.coord"])
+def test_srv_may_leave_out_the_word_service(asker: Asker, name: str) -> None:
+    assert len(asker.ask(name, "SRV").answer[0]) == 2
+
+
+@pytest.mark.parametrize(
+    ("name", "qtype"),
+    [
+        ("_web._tcp.coord", "A"),
+        ("_tcp.coord", "SRV"),
+        ("_web._udp.service.coord", "SRV"),
+        ("_web._tcp._x.service.coord", "SRV"),
+        ("_web._tcp.connect.coord", "SRV"),
+        ("green.web.service.coord", "A"),
+        ("down.service.coord", "A"),
+        ("nothing.service.coord", "A"),
+        ("web.service.dc2.coord", "A"),
+        ("web.service.dc1.peer.coord", "A"),
+        ("web.service.a.b.dc1.coord", "A"),
+        ("web.coord", "A"),
+        ("nobody.node.coord", "A"),
+        ("h1.node.dc2.coord", "A"),
+        ("zzzzzzzz.addr.coord", "A"),
+        ("web.virtual.coord", "A"),
+        ("x.query.coord", "A"),
+    ],
+)
+def test_names_that_do_not_exist(asker: Asker, name: str, qtype: str) -> None:
+    assert is_no_such_name(asker.ask(name, qtype))
+
+
+INNER_NAMES = [
+    "coord",
+    "dc1.coord",
+    "service.coord",
+    "service.dc1.coord",
+    "node.coord",
+    "addr.coord",
+    "query.coord",
+    "_tcp.service.coord",
+    "2.web.service.coord",  # above v1.2.web
+]
+
+
+@pytest.mark.parametrize("name", INNER_NAMES)
+def test_names_that_only_have_others_below_them(catalog: HandmadeCatalog, name: str) -> None:
+    reply = Asker(catalog).ask(name)
+    assert (reply.rcode(), reply.answer, len(reply.authority)) == (dns.rcode.NOERROR, [], 1)
+    under_consul = name.replace("coord", "consul")
+    assert is_no_such_name(Asker(catalog).ask(under_consul), "consul")
+    assert Asker(catalog, DnsSettings(nxdomain_above_names=())).ask(under_consul).rcode() == dns.rcode.NOERROR
+
+
+def test_soa_is_of_the_domain_that_was_asked(asker: Asker) -> None:
+    assert is_no_such_name(asker.ask("nothing.service.consul"), "consul")
+
+
+@pytest.mark.parametrize("qtype", ["MX", "CNAME", "PTR", "HTTPS"])
+def test_types_that_a_service_does_not_have(asker: Asker, qtype: str) -> None:
+    reply = asker.ask("web.service.coord", qtype)
+    assert reply.rcode() == dns.rcode.NOERROR
+    assert not reply.answer
+    assert texts(reply.authority)[0].startswith(SOA)
+
+
+def test_a_family_that_a_service_does_not_have(asker: Asker) -> None:
+    reply = asker.ask("web.service.coord", "AAAA")
+    assert (reply.rcode(), reply.answer) == (dns.rcode.NOERROR, [])
+    assert texts(reply.authority)[0].startswith(SOA)
+    assert texts(asker.ask("six.service.coord", "AAAA").answer) == ["six.service.coord. 0 IN AAAA fd00::3"]
+
+
+@pytest.mark.parametrize("qtype", ["ANY", "TXT"])
+def test_any_and_oddly_txt_give_addresses(asker: Asker, qtype: str) -> None:
+    assert len(asker.ask("web.service.coord", qtype).answer[0]) == 2
+
+
+def test_a_nodes_tagged_address_has_a_name_of_its_own_in_srv_records() -> None:
+    catalog = HandmadeCatalog()
+    both = node("both", "10.0.0.1", tagged={"lan_ipv4": "10.0.0.1", "lan_ipv6": "fd00::1"})
+    catalog.add(both, ServiceDefinition("a", "a", port=80), "passing")
+    srv = Asker(catalog).ask("a.service.coord", "SRV")
+    target = f"{'fd00' + '0' * 27 + '1'}.addr.dc1.coord."
+    assert texts(srv.answer) == [f"a.service.coord. 0 IN SRV 1 1 80 {target}"]
+    assert texts(srv.additional) == [f"{target} 0 IN AAAA fd00::1"]
+
+
+def test_an_ipv4_address_is_the_tagged_one_too_where_there_is_no_ipv6_address() -> None:
+    catalog = HandmadeCatalog()
+    far = node("far", "far.example.com", tagged={"lan_ipv4": "10.0.0.7"})
+    own = ServiceDefinition("b", "b", port=80, address="b.example.com", tagged_addresses={"lan_ipv4": ("10.0.0.8", 1)})
+    catalog.add(far, ServiceDefinition("a", "a", port=80), "passing")
+    catalog.add(far, own, "passing")
+    asker = Asker(catalog)
+    assert texts(asker.ask("far.node.coord", "ANY").answer) == ["far.node.coord. 0 IN A 10.0.0.7"]
+    assert texts(asker.ask("b.service.coord", "ANY").answer) == ["b.service.coord. 0 IN A 10.0.0.8"]
+    for name, target in (("a", "0a000007"), ("b", "0a000008")):
+        srv = asker.ask(f"{name}.service.coord", "SRV")
+        assert texts(srv.answer) == [f"{name}.service.coord. 0 IN SRV 1 1 80 {target}.addr.dc1.coord."]
+
+
+def test_an_address_that_is_no_host_has_no_records() -> None:
+    """From before the catalog looked at them."""
+    catalog = HandmadeCatalog()
+    for name, address in (("a", "http://10.0.0.2"), ("b", "10.0.0.3")):
+        service = ServiceDefinition(name, "web", port=80, address=address)
+        catalog.add(node(name, f"{name} is no host"), service, "passing")
+    asker = Asker(catalog)
+    assert texts(asker.ask("web.service.coord", "A").answer) == ["web.service.coord. 0 IN A 10.0.0.3"]
+    assert len(asker.ask("web.service.coord", "SRV").answer) == 1
+    assert not asker.ask("a.node.coord", "A").answer
+
+
+def test_an_ipv4_address_that_is_written_as_ipv6() -> None:
+    catalog = HandmadeCatalog()
+    catalog.add(node("h1", "::ffff:10.0.0.1"), ServiceDefinition("a", "a", port=80), "passing")
+    asker = Asker(catalog)
+    assert texts(asker.ask("a.service.coord").answer) == ["a.service.coord. 0 IN A 10.0.0.1"]
+    assert asker.ask("1.0.0.10.in-addr.arpa", "PTR").answer
+
+
+def test_wan_addresses_for_those_outside() -> None:
+    catalog = HandmadeCatalog()
+    h1 = node("h1", "10.0.0.1", tagged={"wan": "192.0.2.1", "wan_ipv6": "2001:db8::1"})
+    own = {"wan": ("192.0.2.9", 8080), "lan_ipv4": ("10.0.0.9", 80)}
+    catalog.add(h1, ServiceDefinition("a", "a", port=80), "passing")
+    catalog.add(h1, ServiceDefinition("b", "b", port=80, address="10.0.0.9", tagged_addresses=own), "passing")
+    inside, outside = Asker(catalog), Asker(catalog, DnsSettings(wan_addresses=True))
+
+    def addresses(asker: Asker) -> list[str]:
+        questions = [
+            ("h1.node", "A"),
+            ("h1.node", "AAAA"),
+            ("a.service", "A"),
+            ("a.service", "AAAA"),
+            ("b.service", "A"),
+        ]
+        return [
+            line.split()[-1] for name, qtype in questions for line in texts(asker.ask(f"{name}.coord", qtype).answer)
+        ]
+
+    assert addresses(inside) == ["10.0.0.1", "10.0.0.1", "10.0.0.9"]
+    assert addresses(outside) == ["192.0.2.1", "2001:db8::1", "192.0.2.1", "2001:db8::1", "192.0.2.9"]
+    srv = outside.ask("b.service.coord", "SRV")
+    assert texts(srv.answer) == ["b.service.coord. 0 IN SRV 1 1 8080 c0000209.addr.dc1.coord."]
+
+
+def test_instances_on_a_node_with_a_host_name(catalog: HandmadeCatalog) -> None:
+    catalog.add(node("far", "far.example.com"), ServiceDefinition("far", "far", port=7), "passing")
+    catalog.add(node("alias", "h1.node.coord"), ServiceDefinition("near", "near", port=8), "passing")
+    asker = Asker(catalog)
+    far, near = (asker.ask(f"{name}.service.coord", "SRV") for name in ("far", "near"))
+    assert texts(far.answer) == ["far.service.coord. 0 IN SRV 1 1 7 far.example.com."]
+    assert not far.additional
+    assert texts(near.answer) == ["near.service.coord. 0 IN SRV 1 1 8 h1.node.coord."]
+    assert texts(near.additional) == ["h1.node.coord. 0 IN A 10.0.0.1"]
+    # A node's own name tells also the metadata of the node that it leads to, a service's doesn't.
+    assert len(asker.ask("alias.node.coord").answer) == 3
+    assert len(asker.ask("near.service.coord").answer) == 2
+
+
+def test_an_alias_comes_with_the_family_that_was_asked_for_or_with_the_other(catalog: HandmadeCatalog) -> None:
+    both = {"lan_ipv4": "10.0.0.9", "lan_ipv6": "fd00::9"}
+    catalog.add_node(node("both", "10.0.0.9", tagged=both))
+    catalog.add_node(node("alias", "both.node.coord"))
+    catalog.add_node(node("digits", f"{'fd00' + '0' * 27 + '1'}.addr.coord"))
+    asker = Asker(catalog)
+
+    for name, qtype, address in (
+        ("alias", "A", "both.node.coord. 0 IN A 10.0.0.9"),
+        ("alias", "AAAA", "both.node.coord. 0 IN AAAA fd00::9"),
+        ("digits", "A", f"{'fd00' + '0' * 27 + '1'}.addr.coord. 0 IN AAAA fd00::1"),
+    ):
+        assert address in texts(asker.ask(f"{name}.node.coord", qtype).answer)
+
+
+def test_srv_leads_to_the_ipv6_address_of_a_service_that_has_both(catalog: HandmadeCatalog) -> None:
+    """As in Consul, also if that is its main address."""
+    tagged = {"lan_ipv4": ("10.5.5.5", 2), "lan_ipv6": ("fd00::5", 1)}
+    definition = ServiceDefinition("main6", "main6", port=1, address="fd00::5", tagged_addresses=tagged)
+    catalog.add(node("h1", "10.0.0.1"), definition, "passing")
+    reply = Asker(catalog).ask("main6.service.coord", "SRV")
+    assert texts(reply.additional) == [f"fd00{'0' * 27}5.addr.dc1.coord. 0 IN AAAA fd00::5"]
+
+
+def test_an_alias_that_lacks_the_family_asked_for_comes_with_the_other(catalog: HandmadeCatalog) -> None:
+    catalog.add_node(node("half", "half.example.com", tagged={"lan_ipv4": "10.0.0.9"}))
+    catalog.add_node(node("alias", "half.node.coord"))
+    answer = texts(Asker(catalog).ask("alias.node.coord", "AAAA").answer)
+    assert answer == ["alias.node.coord. 0 IN CNAME half.node.coord.", "half.node.coord. 0 IN A 10.0.0.9"]
+
+
+def test_an_alias_of_a_service_leads_to_its_instances_in_every_order(catalog: HandmadeCatalog) -> None:
+    catalog.add(node("h1", "10.0.0.1"), ServiceDefinition("www", "www", address="web.service.coord"), "passing")
+    asker = Asker(catalog)
+    assert len({asker.ask("www.service.coord").answer[1][0].address for _ in range(100)}) == 2
+
+
+def test_an_alias_of_a_prepared_query(catalog: HandmadeCatalog) -> None:
+    catalog.prepared = {"best.web": PreparedQuery("web", only_passing=True, ttl="7s")}
+    catalog.add(node("far", "best.web.query.coord"), ServiceDefinition("far", "far", port=5), "passing")
+    asker = Asker(catalog)
+    found = "best.web.query.coord. 0 IN A 10.0.0.1"
+    for name in ("far.service.coord", "far.node.coord"):
+        assert texts(asker.ask(name).answer) == [found, f"{name}. 0 IN CNAME best.web.query.coord."]
+    assert texts(asker.ask("far.service.coord", "SRV").additional) == [found]
+
+
+def test_a_service_that_leads_to_itself_has_the_address_of_its_node_for_that_family(catalog: HandmadeCatalog) -> None:
+    far = node("far", "far.example.com", tagged={"lan_ipv4": "10.0.0.9"})
+    catalog.add(far, ServiceDefinition("own", "own", port=7, address="own.service.coord"), "passing")
+    assert texts(Asker(catalog).ask("own.service.coord").answer) == ["own.service.coord. 0 IN A 10.0.0.9"]
+
+
+def test_three_aliases_are_followed(catalog: HandmadeCatalog) -> None:
+    for number in range(9):
+        catalog.add_node(node(f"x{number}", f"x{number + 1}.node.coord"))
+    reply = Asker(catalog).ask("x0.node.coord")
+    assert [str(alias[0]) for alias in reply.answer] == [f"x{number}.node.coord." for number in range(1, 5)]
+
+
+def test_aliases_in_a_circle_come_to_an_end(catalog: HandmadeCatalog) -> None:
+    for one, other in (("x", "y"), ("y", "x")):
+        catalog.add(node("h1", "10.0.0.1"), ServiceDefinition(one, one, address=f"{other}.service.coord"), "passing")
+    assert len(Asker(catalog).ask("x.service.coord").answer) == 2
+
+
+def test_only_passing(catalog: HandmadeCatalog) -> None:
+    asker = Asker(catalog, DnsSettings(only_passing=True))
+    assert texts(asker.ask("web.service.coord").answer) == ["web.service.coord. 0 IN A 10.0.0.1"]
+
+
+def test_ttl_by_the_longest_name_that_fits(catalog: HandmadeCatalog) -> None:
+    names = [("*", 1), ("we*", 2), ("w*", 3), ("web", 4), ("six*", 6)]
+    settings = DnsSettings(node_ttl_s=9, service_ttl=tuple(ServiceTtl(name=name, ttl_s=ttl) for name, ttl in names))
+    asker = Asker(catalog, settings)
+    assert asker.ask("web.service.coord").answer[0].ttl == 4
+    assert asker.ask("six.service.coord", "AAAA").answer[0].ttl == 6
+    srv = asker.ask("web.service.coord", "SRV")
+    assert {rrset.ttl for rrset in (*srv.answer, *srv.additional)} == {4}
+    assert asker.ask("dual.service.coord").answer[0].ttl == 1
+    assert asker.ask("h1.node.coord").answer[0].ttl == 9
+    assert settings.service_ttl_of("wet") == 2
+
+
+def test_each_address_once_and_each_port_once() -> None:
+    catalog = HandmadeCatalog()
+    for port in (1, 2, 2):
+        catalog.add(node("h1", "10.0.0.1", {"k": "v"}), ServiceDefinition(f"w{port}", "w", port=port), "passing")
+    asker = Asker(catalog)
+    assert len(asker.ask("w.service.coord").answer[0]) == 1
+    assert len(asker.ask("w.service.coord", "SRV").answer[0]) == 2
+    # The additional section is not deduplicated; dnspython folds equal records, so count them as they are sent.
+    query = dns.message.make_query("w.service.coord", "SRV").to_wire()
+    wire = asker.wire(query)
+    assert int.from_bytes(wire[10:12], "big") == 4
+
+
+def test_a_limit_of_addresses_counts_no_aliases() -> None:
+    catalog = HandmadeCatalog()
+    for number in range(1, 4):
+        catalog.add(node(f"h{number}", f"10.0.0.{number}"), ServiceDefinition("w", "w", port=1), "passing")
+    catalog.add(node("far", "w.service.coord"), ServiceDefinition("far", "far", port=1), "passing")
+    asker = Asker(catalog, DnsSettings(a_record_limit=2))
+    assert len(asker.ask("w.service.coord", tcp=True).answer[0]) == 2
+    assert len(asker.ask("w.service.coord", "SRV", tcp=True).answer[0]) == 3
+    assert [len(rrset) for rrset in asker.ask("far.service.coord", tcp=True).answer] == [1, 2]
+
+
+def test_names_that_cannot_stand_in_dns_are_left_out() -> None:
+    catalog = HandmadeCatalog()
+    catalog.add(node("bad..node", "10.0.0.1"), ServiceDefinition("w", "w", port=1), "passing")
+    reply = Asker(catalog).ask("w.service.coord", "SRV")
+    assert texts(reply.answer) == ["w.service.coord. 0 IN SRV 1 1 1 0a000001.addr.dc1.coord."]
+
+
+def test_prepared_queries(catalog: HandmadeCatalog) -> None:
+    catalog.prepared = {
+        "best.web": PreparedQuery("web", only_passing=True, ttl="7s"),
+        "any": PreparedQuery("web"),
+        "sick": PreparedQuery("down"),
+    }
+    asker = Asker(catalog, DnsSettings(service_ttl=(ServiceTtl(name="web", ttl_s=4),)))
+    assert texts(asker.ask("best.WEB.query.coord").answer) == ["best.WEB.query.coord. 7 IN A 10.0.0.1"]
+    assert len(asker.ask("_any._tcp.query.dc1.coord", "SRV").answer[0]) == 2
+    assert len(asker.ask("_best.web._tcp.query.coord", "SRV").answer[0]) == 1
+    assert is_no_such_name(asker.ask("_any._udp.query.coord", "SRV"))
+    assert asker.ask("any.query.coord").answer[0].ttl == 4
+    assert asker.ask("any.query.coord", "AAAA").rcode() == dns.rcode.NOERROR
+    assert is_no_such_name(asker.ask("sick.query.coord"))
+    assert is_no_such_name(asker.ask("none.query.coord"))
+
+
+# --- nodes, addresses, reverse names, the zone ------------------------------------------------------------------------
+
+
+def test_a_node_by_its_id_or_the_beginning_of_it(catalog: HandmadeCatalog) -> None:
+    node_id = "deadbeef-0000-0000-0000-000000000001"
+    catalog.add_node(msgspec.structs.replace(node("known", "10.0.0.7"), node_id=node_id))
+    asker = Asker(catalog)
+    for name in (node_id, node_id[:8], node_id[:13]):
+        assert texts(asker.ask(f"{name}.node.coord").answer) == [f"{name}.node.coord. 0 IN A 10.0.0.7"]
+    assert asker.ask(f"{node_id[:7]}.node.coord").rcode() == dns.rcode.NXDOMAIN
+
+
+def test_metadata_can_be_left_out(catalog: HandmadeCatalog) -> None:
+    asker = Asker(catalog, DnsSettings(node_meta_txt=False))
+    assert not asker.ask("h1.node.coord").additional
+    assert not [line for line in texts(asker.ask("web.service.coord", "SRV").additional) if " TXT " in line]
+    assert len(asker.ask("h1.node.coord", "ANY").answer) == 2
+
+
+@pytest.mark.parametrize(
+    ("name", "qtype"), [("h1.node.coord", "AAAA"), ("nobody.node.coord", "MX"), ("h1.node.coord", "SRV")]
+)
+def test_nodes_say_nothing_without_soa(asker: Asker, name: str, qtype: str) -> None:
+    reply = asker.ask(name, qtype)
+    assert (reply.rcode(), reply.answer, reply.authority) == (dns.rcode.NOERROR, [], [])
+
+
+def test_addresses_in_names(asker: Asker) -> None:
+    assert texts(asker.ask("0A000001.ADDR.coord").answer) == ["0a000001.addr.coord. 0 IN A 10.0.0.1"]
+    wrong = asker.ask("0a000001.addr.anything.coord", "AAAA")
+    assert (wrong.answer, wrong.authority) == ([], [])
+    assert texts(wrong.additional) == ["0a000001.addr.anything.coord. 0 IN A 10.0.0.1"]
+    six = "fd00" + "0" * 27 + "1"
+    assert texts(asker.ask(f"{six}.addr.dc1.coord", "AAAA").answer) == [f"{six}.addr.dc1.coord. 0 IN AAAA fd00::1"]
+    short = asker.ask("0a00.addr.coord")
+    assert (short.rcode(), short.answer, short.authority) == (dns.rcode.NOERROR, [], [])
+
+
+def test_reverse_names_have_a_ptr_record_for_every_type(asker: Asker) -> None:
+    name = "1.0.0.10.in-addr.arpa"
+    for qtype in ("A", "ANY", "TXT", "SOA"):
+        reply = asker.ask(name, qtype)
+        assert texts(reply.answer) == [f"{name}. 0 IN PTR h1.node.dc1.coord."]
+        assert bool(reply.authority) == (qtype == "SOA")
+
+
+@pytest.mark.parametrize(
+    "name", ["4.3.2.1.in-addr.arpa", "x.in-addr.arpa", "999.1.1.1.in-addr.arpa", "1.ip6.arpa", "arpa"]
+)
+def test_reverse_names_of_nobody(asker: Asker, name: str) -> None:
+    assert is_no_such_name(asker.ask(name, "PTR"))
+
+
+def test_the_zone(asker: Asker) -> None:
+    soa = asker.ask("whatever.service.coord", "SOA")
+    assert texts(soa.answer)[0].startswith(SOA)
+    assert len(soa.authority[0]) == 3
+    ns = asker.ask("coord", "NS")
+    targets = {record.target.to_text() for record in ns.answer[0]}
+    assert len(targets) == 3
+    assert targets == {rrset.name.to_text() for rrset in ns.additional}
+    assert texts(asker.ask("s1.node.dc1.coord").answer) == ["s1.node.dc1.coord. 0 IN A 10.7.0.1"]
+
+
+@pytest.mark.parametrize("name", ["service.coord", "web.service.coord", "dc1.coord", "service.consul"])
+def test_below_the_zone_there_are_no_name_servers(asker: Asker, name: str) -> None:
+    """BIND asks label by label, and takes the zone's own records here for an error."""
+    ns = asker.ask(name, "NS")
+    assert (ns.rcode(), ns.answer, len(ns.authority)) == (dns.rcode.NOERROR, [], 1)
+
+
+def test_servers_are_the_service_consul_unless_somebody_else_is(catalog: HandmadeCatalog) -> None:
+    asker = Asker(catalog)
+    assert len(asker.ask("consul.service.coord", tcp=True).answer[0]) == 4
+    srv = texts(asker.ask("consul.service.coord", "SRV").answer)
+    assert {line.split()[6] for line in srv} == {"8310"}
+    catalog.add_node(node("s1", "10.7.0.1", {"rack": "r7"}))
+    assert 's1.node.dc1.coord. 0 IN TXT "rack=r7"' in texts(
+        Asker(catalog).ask("consul.service.coord", "SRV", tcp=True).additional
+    )
+    catalog.prepared = {"servers": PreparedQuery("Consul", node_meta={"rack": "r7"})}
+    assert texts(Asker(catalog).ask("servers.query.coord").answer) == ["servers.query.coord. 0 IN A 10.7.0.1"]
+    catalog.prepared = {
+        "voters": PreparedQuery("consul", service_meta={"non_voter": "false"}),
+        "learners": PreparedQuery("consul", service_meta={"non_voter": "true"}),
+    }
+    assert len(Asker(catalog).ask("voters.query.coord", tcp=True).answer[0]) == 4
+    assert not Asker(catalog).ask("learners.query.coord").answer
+    catalog.add(node("h1", "10.0.0.1"), ServiceDefinition("consul", "consul", port=8300), "passing")
+    assert texts(Asker(catalog).ask("consul.service.coord").answer) == ["consul.service.coord. 0 IN A 10.0.0.1"]
+
+
+def test_other_domains_are_refused(asker: Asker) -> None:
+    reply = asker.ask("example.com", size=1232)
+    assert (reply.rcode(), reply.flags & dns.flags.AA, reply.edns) == (dns.rcode.REFUSED, 0, -1)
+    assert reply.flags & dns.flags.RD
+
+
+def test_no_transfer(asker: Asker) -> None:
+    query = bytearray(dns.message.make_query("coord", "A").to_wire())
+    query[-3] = 252
+    wire = asker.wire(bytes(query))
+    assert wire[3] & 15 == dns.rcode.NOTIMP
+    assert wire[2] & 4, "AA"
+
+
+def test_a_domain_in_another_one(catalog: HandmadeCatalog) -> None:
+    asker = Asker(catalog, DnsSettings(domain="consul", alt_domain="test.consul"))
+    assert asker.ask("web.service.test.consul").answer
+    srv = asker.ask("web.service.test.consul", "SRV")
+    assert any(line.endswith("h1.node.dc1.test.consul.") for line in texts(srv.answer))
+
+
+# --- what is not known ------------------------------------------------------------------------------------------------
+
+
+def test_a_missing_view_is_named(catalog: HandmadeCatalog) -> None:
+    catalog.unknown.add(ServiceHealth("web"))
+    packet = dns.message.make_query("WEB.service.coord", "A").to_wire()
+    waiting = Asker(catalog).resolver.reply(packet, Transport.UDP, "127.0.0.1")
+    assert waiting.missing == {ServiceHealth("web")}
+
+
+@pytest.mark.parametrize("name", ["coord", "a.b.coord", "x.query.a.b.coord", "web.service.a.b.coord", "example.com"])
+def test_names_that_nothing_can_have_need_no_view(catalog: HandmadeCatalog, name: str) -> None:
+    packet = dns.message.make_query(name, "A").to_wire()
+    views_used: list[object] = []
+    catalog.peek = lambda query: views_used.append(query)
+    assert isinstance(Asker(catalog).resolver.reply(packet, Transport.UDP, "127.0.0.1"), bytes)
+    assert not views_used
+
+
+@pytest.mark.parametrize("tcp", [False, True])
+def test_an_error_of_ours_is_servfail_and_is_not_kept(
+    catalog: HandmadeCatalog, tcp: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    asker = Asker(catalog)
+    peek = catalog.peek
+    catalog.peek = lambda query: 1 / 0
+    assert asker.ask("web.service.coord", tcp=tcp).rcode() == dns.rcode.SERVFAIL
+    assert asker.resolver.counters.failed == 1
+    assert "question not answered" in caplog.text
+    catalog.peek = peek
+    assert asker.ask("web.service.coord", tcp=tcp).answer
+
+
+@pytest.mark.parametrize("tcp", [False, True])
+def test_an_answer_that_can_not_be_written_is_servfail_and_is_not_kept(tcp: bool) -> None:
+    catalog = HandmadeCatalog()
+    catalog.add(node("h1", "10.0.0.1"), ServiceDefinition("w", "w", port=70_000), "passing")
+    asker = Asker(catalog)
+    assert [asker.ask("w.service.coord", "SRV", tcp=tcp).rcode() for _ in range(2)] == [dns.rcode.SERVFAIL] * 2
+    assert asker.resolver.counters.failed == 2
+    assert not len(asker.resolver.packed[Transport.TCP if tcp else Transport.LOOPBACK])
+
+
+@pytest.mark.parametrize(("status", "weight"), [("passing", 5), ("warning", 0)])
+def test_weight_by_status(status: CheckStatus, weight: int) -> None:
+    catalog = HandmadeCatalog()
+    service = ServiceDefinition("w", "w", port=1, weight_passing=5, weight_warning=0)
+    catalog.add(node("h1", "10.0.0.1"), service, "passing", status)
+    assert texts(Asker(catalog).ask("w.service.coord", "SRV").answer)[0].split()[5] == str(weight)

@@ -1,0 +1,137 @@
+"""Ready-made answers: found again, varied, dropped with their view, bounded."""
+
+import math
+import random
+from collections import Counter
+
+import dns.message
+import pytest
+
+from coordd.messages.command import ServiceDefinition
+from coordd.messages.query import Query, ServiceHealth
+from coordd_agent.dns.packet_cache import VARIANTS, PackedAnswers
+from coordd_agent.dns.packets import Transport
+from coordd_agent.settings import DnsSettings
+from tests.unit.agent.dns.asking import Asker
+from tests.unit.agent.dns.catalog import HandmadeCatalog, node
+from tests.unit.agent.dns.test_packets import large
+
+
+def check(packed: PackedAnswers) -> None:
+    """The invariant of the class, counted anew."""
+    entries = packed._entries
+    assert all(variants is entries[key].variants for key, variants in packed.ready.items())
+    assert packed.bytes == sum(len(key) + sum(map(len, set(entry.variants))) for key, entry in entries.items())
+    named = {(query, key) for query, keys in packed._made_from.items() for key in keys}
+    assert named == {(query, key) for key, entry in entries.items() for query in entry.queries}
+
+
+def test_every_instance_gets_its_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("coordd_agent.dns.resolver.USES", 16)
+    monkeypatch.setattr("coordd_agent.dns.resolver.VARYING_SHARE", math.inf)
+    asker = Asker(large(30))
+    seen: Counter[str] = Counter()
+    for _ in range(1_500):
+        reply = asker.ask("big.service.coord")
+        assert len(reply.answer[0]) == 3
+        seen.update(record.address for record in reply.answer[0])
+    assert len(seen) == 30
+    assert asker.resolver.counters.built == 2, "a finished answer is given while it gets other variants"
+    # Each is expected 150 times; a variant is used some 16 * 8 times, so the spread is wide, but nobody is left out.
+    assert min(seen.values()) > 25
+
+
+def test_other_variants_take_a_small_share_of_the_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("coordd_agent.dns.resolver.USES", 1)
+    monkeypatch.setattr("coordd_agent.dns.resolver.VARYING_SHARE", 1e-9)
+    asker = Asker(large(30))
+    seen = {asker.ask("big.service.coord").to_text().partition("ANSWER")[2] for _ in range(1_000)}
+    assert 2 < len(seen) <= VARIANTS + 1
+
+
+def test_equal_variants_are_kept_once() -> None:
+    packed = PackedAnswers(max_entries=1, max_bytes=100)
+    for _ in range(2):
+        packed.put(b"key", bytes(10), [], lambda: bytes(10))
+    assert packed.take(b"key") == (bytes(10),) * VARIANTS
+    assert packed.bytes == 13
+    check(packed)
+
+
+def test_a_changed_view_drops_its_answers_alone() -> None:
+    catalog = HandmadeCatalog()
+    for name in ("one", "other"):
+        catalog.add(node("h1", "10.0.0.1"), ServiceDefinition(name, name), "passing")
+    asker = Asker(catalog)
+    for name in ("one", "other", "ONE"):
+        asker.ask(f"{name}.service.coord")
+        asker.ask(f"{name}.service.coord", tcp=True)
+    assert [*map(len, asker.resolver.packed.values())] == [3, 0, 3]
+    catalog.remove("one")
+    asker.resolver.view_changed(ServiceHealth("one"))
+    assert [*map(len, asker.resolver.packed.values())] == [1, 0, 1]
+    assert asker.ask("one.service.coord").rcode() == dns.rcode.NXDOMAIN
+    check(asker.resolver.packed[Transport.LOOPBACK])
+
+
+def test_ready_made_answers_count_as_use_of_their_views() -> None:
+    catalog = large(30)
+    catalog.add(node("h1", "10.0.0.1"), ServiceDefinition("other", "other"), "passing")
+    asker = Asker(catalog)
+    for _ in range(20):
+        asker.ask("big.service.coord")
+        asker.ask("other.service.coord")
+    assert asker.resolver.used_queries() == {ServiceHealth("big"), ServiceHealth("other")}
+    assert asker.resolver.used_queries() == set()
+    built = asker.resolver.counters.built
+    asker.ask("other.service.coord")
+    assert asker.resolver.counters.built == built, "this one was ready"
+    assert asker.resolver.used_queries() == {ServiceHealth("other")}
+
+
+def test_options_and_ids_do_not_matter_but_size_and_case_do() -> None:
+    asker = Asker(large(1))
+    built = asker.resolver.counters
+    for cookie in range(20):
+        asker.ask(
+            "big.service.coord",
+            size=1232,
+            options=(dns.edns.GenericOption(dns.edns.OptionType.COOKIE, bytes([cookie] * 8)),),
+        )
+    assert built.built == 1
+    asker.ask("big.service.coord", size=4096)
+    asker.ask("Big.service.coord", size=4096)
+    assert built.built == 3
+
+
+def test_entries_and_bytes_are_bounded_under_random_use() -> None:
+    seed = random.randrange(2**32)
+    rng = random.Random(seed)
+    packed = PackedAnswers(max_entries=20, max_bytes=3_000)
+    queries: list[Query] = [ServiceHealth(str(number)) for number in range(10)]
+    for _ in range(3_000):
+        if rng.random() < 0.1:
+            packed.drop(rng.choice(queries))
+        else:
+            message = bytes(rng.randrange(1, 300))
+            used = rng.sample(queries, rng.randrange(3))
+            packed.put(
+                b"%d" % rng.randrange(60), message, used, rng.choice([None, lambda: bytes(rng.randrange(1, 300))])
+            )
+        assert len(packed) <= 20, f"seed {seed}"
+        assert packed.bytes <= 3_000, f"seed {seed}"
+        check(packed)
+
+
+def test_what_names_are_asked_for_does_not_grow_without_bound() -> None:
+    asker = Asker(HandmadeCatalog(), DnsSettings(packed_entries=20))
+    kept = asker.resolver.packed[Transport.LOOPBACK]
+    asker.ask("x.service.coord")
+    for number in range(200):
+        asker.ask(f"x{number}.service.coord")
+    assert len(kept) == 0, "each was asked for once"
+    for number in range(200):
+        for _ in range(2):
+            asker.ask(f"x{number}.service.coord")
+    assert len(kept) == 20
+    assert len(kept._seen_once) <= 20

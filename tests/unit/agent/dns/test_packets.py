@@ -1,0 +1,185 @@
+"""How much fits, what is left out, and what EDNS says back."""
+
+import time
+
+import dns.edns
+import dns.flags
+import dns.message
+import dns.rcode
+import pytest
+
+from coordd.messages.command import ServiceDefinition
+from coordd.messages.prepared_query import PreparedQuery
+from coordd_agent.dns.packets import Transport
+from coordd_agent.settings import DnsSettings
+from tests.unit.agent.dns.asking import Asker, texts
+from tests.unit.agent.dns.catalog import HandmadeCatalog, node
+
+
+def large(count: int, prefix: str = "10.0", meta: dict[str, str] | None = None) -> HandmadeCatalog:
+    catalog = HandmadeCatalog()
+    for number in range(count):
+        address = f"{prefix}.{number // 250}.{number % 250 + 1}" if "." in prefix else f"{prefix}::{number + 1:x}"
+        info = node(f"h{number}", address, meta)
+        catalog.add(info, ServiceDefinition(f"big{number}", "big", port=80, address=address), "passing")
+    return catalog
+
+
+def count(asker: Asker, qtype: str = "A", **how: object) -> int:
+    answer = asker.ask("big.service.consul", qtype, **how).answer
+    return sum(len(rrset) for rrset in answer)
+
+
+@pytest.mark.parametrize(("size", "records"), [(0, 3), (1, 3), (512, 3), (513, 29), (4096, 30)])
+def test_udp_size(size: int, records: int) -> None:
+    assert count(Asker(large(30)), size=size) == records
+
+
+def test_udp_answer_limit_is_a_setting() -> None:
+    assert count(Asker(large(30), DnsSettings(udp_answer_limit=8))) == 8
+
+
+def test_a_record_limit_holds_everywhere_but_for_srv() -> None:
+    asker = Asker(large(30), DnsSettings(a_record_limit=5))
+    assert [count(asker, tcp=True), count(asker, size=4096), count(asker, "SRV", tcp=True)] == [5, 5, 30]
+
+
+def test_aliases_come_with_an_address_however_many_they_are() -> None:
+    catalog = large(30)
+    for name, other in (("one", "two"), ("two", "three"), ("three", "big")):
+        catalog.add(node(name, f"{other}.service.coord"), ServiceDefinition(name, name), "passing")
+    records = texts(Asker(catalog).ask("one.service.coord").answer)
+    assert [line.split()[3] for line in records] == ["A", "CNAME", "CNAME", "CNAME"]
+
+
+def test_large_targets_lose_answers_at_512_bytes() -> None:
+    # Measured without compression, so that it fits also when somebody sends it on uncompressed.
+    reply = Asker(large(30, "fd00", {"some": "metadata"})).ask("big.service.coord", "SRV")
+    assert len(reply.answer[0]) == 2
+    targets = {record.target for record in reply.answer[0]}
+    assert {rrset.name for rrset in reply.additional if rrset.rdtype == 28} == targets
+
+
+def test_without_compression_names_are_written_in_full() -> None:
+    wire = dns.message.make_query("big.service.coord", "SRV").to_wire()
+    sizes = {}
+    for compression in (True, False):
+        reply = Asker(large(3), DnsSettings(compression=compression)).wire(wire)
+        assert len(dns.message.from_wire(reply).answer[0]) == 3
+        sizes[compression] = len(reply)
+        assert reply.count(b"\5coord") == (4 if compression else 10)
+    assert sizes[False] > sizes[True] + 100
+
+
+def test_what_is_not_cut_may_fill_512_bytes_compressed() -> None:
+    reply = Asker(large(3, meta={"key": "v" * 30})).ask("big.service.coord", "SRV")
+    assert len(reply.answer[0]) == 3
+    assert sum(len(rrset) for rrset in reply.additional) == 6
+
+
+@pytest.mark.parametrize("size", range(512, 3000, 37))
+@pytest.mark.parametrize("qtype", ["A", "SRV", "ANY"])
+def test_no_message_is_larger_than_was_asked(size: int, qtype: str) -> None:
+    asker = Asker(large(100, meta={"key": "v" * 60}))
+    query = dns.message.make_query("big.service.coord", qtype, use_edns=0, payload=size)
+    assert len(asker.wire(query.to_wire())) <= size
+
+
+@pytest.mark.parametrize(("size", "kept", "texts_kept"), [(0, 3, 0), (512, 3, 0), (700, 10, 0), (4096, 10, 20)])
+def test_beside_a_part_of_the_answer_stand_addresses_alone(size: int, kept: int, texts_kept: int) -> None:
+    reply = Asker(large(10, meta={"a": "b", "c": "d"})).ask("big.service.coord", "SRV", size=size)
+    kinds = [rrset.rdtype for rrset in reply.additional for _ in rrset]
+    assert len(reply.answer[0]) == kinds.count(1) == kept
+    assert kinds.count(16) == texts_kept
+
+
+def test_one_answer_always_stays_and_its_additional_records_give_way() -> None:
+    asker = Asker(large(1, meta={f"k{number}": "v" * 200 for number in range(5)}))
+    reply = asker.ask("big.service.coord", "SRV")
+    assert len(reply.answer[0]) == 1
+    assert [rrset.rdtype for rrset in reply.additional] == [1]
+
+
+def test_tcp_takes_thousands() -> None:
+    asker = Asker(large(5000))
+    assert 4_000 <= len(asker.ask("big.service.coord", tcp=True).answer[0]) <= 4096
+    assert len(asker.ask("big.service.coord", "SRV", tcp=True).answer[0]) > 500
+
+
+def test_tc_only_if_wanted() -> None:
+    assert not Asker(large(30)).ask("big.service.coord").flags & dns.flags.TC
+    asker = Asker(large(30), DnsSettings(enable_truncate=True))
+    assert asker.ask("big.service.coord").flags & dns.flags.TC
+    assert not asker.ask("big.service.coord", size=4096).flags & dns.flags.TC
+    assert not asker.ask("big.service.coord", tcp=True).flags & dns.flags.TC
+
+
+def test_edns_is_echoed_if_asked_for() -> None:
+    asker = Asker(large(1))
+    assert asker.ask("big.service.coord").edns == -1
+    for size in (100, 1232):
+        reply = asker.ask("big.service.coord", size=size)
+        assert (reply.edns, reply.payload, list(reply.options)) == (0, size, [])
+
+
+@pytest.mark.parametrize(
+    ("name", "scope"), [("big.service", 0), ("none.service", 0), ("big.query", 24), ("none.query", 0)]
+)
+def test_client_subnet_is_echoed_with_its_scope(name: str, scope: int) -> None:
+    """A prepared query may look at the asker's address: its answer is for that network alone."""
+    catalog = large(1)
+    catalog.prepared["big"] = PreparedQuery("big")
+    subnet = dns.edns.ECSOption("10.1.2.0", 24)
+    echoed = Asker(catalog).ask(f"{name}.coord", size=1232, options=(subnet,)).options[0]
+    assert (echoed.address, echoed.srclen, echoed.scopelen) == ("10.1.2.0", 24, scope)
+
+
+def test_other_hosts_get_no_fragments() -> None:
+    def size(asker: Asker, *, far: bool) -> int:
+        return len(asker.ask("big.service.coord", "SRV", size=4096, far=far).answer[0])
+
+    asker = Asker(large(40))
+    assert size(asker, far=False) == 40
+    assert 15 < size(asker, far=True) < 25
+    assert size(Asker(large(40), DnsSettings(udp_max_bytes=65_467)), far=True) == 40
+
+
+@pytest.mark.parametrize("size", [0, 512, 1232])
+def test_text_that_does_not_fit_is_to_be_asked_for_over_tcp(size: int) -> None:
+    catalog = HandmadeCatalog()
+    catalog.add_node(node("h1", "10.0.0.1", {"long": "w" * 520, "longer": "w" * 1240}))
+    asker = Asker(catalog)
+    query = dns.message.make_query("h1.node.coord", "TXT", use_edns=0 if size else -1, payload=size)
+    wire = asker.wire(query.to_wire())
+    assert len(wire) <= max(512, size)
+    assert dns.message.from_wire(wire).flags & dns.flags.TC
+    assert len(asker.ask("h1.node.coord", "TXT", tcp=True).answer[0]) == 2
+
+
+def test_a_large_answer_takes_time_like_its_size() -> None:
+    """Compared with a smaller one, because machines differ: it takes some 8 times as long."""
+
+    def quickest(instances: int) -> float:
+        """Of three: seconds of the processor."""
+        took = []
+        for _ in range(3):
+            asker = Asker(large(instances, "fd00", {"some": "metadata"}))
+            began = time.thread_time()
+            reply = asker.resolver.reply(packet, Transport.TCP, "127.0.0.1")
+            took.append(time.thread_time() - began)
+            assert int.from_bytes(reply[6:8], "big") > instances / 3
+        return min(took)
+
+    packet = dns.message.make_query("big.service.coord", "SRV").to_wire()
+    assert quickest(1200) < 40 * quickest(300), "1,200 instances held up the agent"
+
+
+def test_metadata_as_text() -> None:
+    catalog = HandmadeCatalog()
+    meta = {"rfc1035-00": "v=spf1 -all", "a=b`c": "x`y=z", " k ": "1", "long": "w" * 600}
+    catalog.add_node(node("h1", "10.0.0.1", meta))
+    lines = [line.partition(" TXT ")[2] for line in texts(Asker(catalog).ask("h1.node.coord", "TXT", tcp=True).answer)]
+    assert '"v=spf1 -all"' in lines
+    assert '"a`=b``c=x``y=z"' in lines
+    assert '"` k` =1"' in lines
+    assert sorted(map(len, max(lines, key=len).split()))[-1] == 257

@@ -1,0 +1,192 @@
+"""The resolvers that hosts run, as docs/dns.md configures them: the real programs, with ports of the test."""
+
+import asyncio
+import contextlib
+import os
+import re
+import shutil
+import subprocess
+import sys
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import dns.asyncquery
+import dns.exception
+import dns.message
+import dns.rcode
+import pytest
+
+from coordd.messages.command import ServiceDefinition
+from coordd_agent.settings import DnsSettings
+from tests.support.mounts import OWN_MOUNTS
+from tests.support.ports import own_ports
+from tests.support.runner.needs import RESOLVED
+from tests.unit.agent.dns.asking import texts
+from tests.unit.agent.dns.catalog import HandmadeCatalog, node, server
+from tests.unit.agent.dns.test_server import HOST, serving
+
+PAGE = (Path(__file__).parents[4] / "docs" / "dns.md").read_text(encoding="utf-8")
+START_S = 50
+
+
+def shown(program: str, port: int) -> str:
+    """The configuration in docs/dns.md, for an agent on another port."""
+    found = re.search(rf"```{program}\n(.*?)```", PAGE, re.DOTALL)
+    assert "8600" in found[1]
+    return found[1].replace("8600", str(port))
+
+
+def catalog() -> HandmadeCatalog:
+    made = HandmadeCatalog()
+    made.server_list = (server("s1", "127.0.0.1"),)
+    for number in (1, 2):
+        host = node(f"h{number}", f"10.0.0.{number}")
+        made.add(host, ServiceDefinition(f"web{number}", "web", ("v1.2",), port=8000 + number), "passing")
+    return made
+
+
+@contextlib.asynccontextmanager
+async def running(program: str, *arguments: str) -> AsyncIterator[None]:
+    path = shutil.which(program) or f"/usr/sbin/{program}"
+    process = await asyncio.create_subprocess_exec(path, *arguments)
+    try:
+        yield
+    finally:
+        process.terminate()
+        await process.wait()
+
+
+async def ask(port: int, name: str, qtype: str, host: str = HOST) -> dns.message.Message:
+    """Ask until there is an answer other than SERVFAIL: the program may just be starting."""
+    async with asyncio.timeout(START_S):
+        while True:
+            with contextlib.suppress(dns.exception.Timeout, OSError):
+                query = dns.message.make_query(name, qtype, use_edns=0)
+                reply = await dns.asyncquery.udp(query, host, port=port, timeout=1)
+                if reply.rcode() != dns.rcode.SERVFAIL:
+                    return reply
+            await asyncio.sleep(0.05)
+
+
+async def check_names(port: int, host: str = HOST) -> None:
+    """Names of every depth, and the targets of SRV records, as a program asks for them one after the other."""
+
+    async def ask_here(name: str, qtype: str) -> dns.message.Message:
+        return await ask(port, name, qtype, host)
+
+    addresses = texts((await ask_here("web.service.coord", "A")).answer)
+    assert [line.split()[-1] for line in addresses] == ["10.0.0.1", "10.0.0.2"]
+    assert (await ask_here("v1.2.web.service.dc1.coord", "A")).answer
+    assert (await ask_here("nobody.service.coord", "A")).rcode() == dns.rcode.NXDOMAIN
+    srv = await ask_here("_web._tcp.service.coord", "SRV")
+    targets = {record.target.to_text(): record.port for record in srv.answer[0]}
+    assert targets == {"h1.node.dc1.coord.": 8001, "h2.node.dc1.coord.": 8002}
+    for target in targets:
+        assert (await ask_here(target, "A")).answer
+    assert (await ask_here("0a000001.addr.dc1.coord", "A")).answer
+
+
+@pytest.mark.needs("root", "dnsmasq")
+async def test_dnsmasq() -> None:
+    (port,) = own_ports(1)
+    async with serving(catalog(), DnsSettings()) as (_, agent):
+        options = [f"--{line}" for line in shown("dnsmasq", agent).splitlines() if not line.startswith("#")]
+        own = [
+            "--keep-in-foreground",
+            "--conf-file=/dev/null",
+            "--no-resolv",
+            "--no-hosts",
+            "--pid-file",
+            "--user=root",
+        ]
+        listen = [f"--port={port}", f"--listen-address={HOST}", "--bind-interfaces"]
+        async with running("dnsmasq", *own, *listen, *options):
+            await check_names(port)
+            reverse = await ask(port, "1.0.0.10.in-addr.arpa", "PTR")
+            assert texts(reverse.answer)[0].endswith("PTR h1.node.dc1.coord.")
+
+
+@pytest.mark.needs("unbound")
+@pytest.mark.parametrize("as_consul", [False, True])
+async def test_unbound_that_asks_label_by_label(tmp_path: Path, as_consul: bool) -> None:
+    (port,) = own_ports(1)
+    settings = DnsSettings(nxdomain_above_names=("coord",) if as_consul else ())
+    async with serving(catalog(), settings) as (_, agent):
+        file = tmp_path / "unbound.conf"
+        file.write_text(
+            f"{shown('unbound', agent)}"
+            f"server:\n interface: {HOST}\n port: {port}\n do-daemonize: no\n use-syslog: no\n verbosity: 0\n"
+            f' chroot: ""\n username: ""\n directory: "{tmp_path}"\n pidfile: ""\n num-threads: 1\n'
+            " qname-minimisation: yes\n qname-minimisation-strict: yes\n"
+            "remote-control:\n control-enable: no\n"
+        )
+        async with running("unbound", "-d", "-c", str(file)):
+            if as_consul:
+                assert (await ask(port, "web.service.coord", "A")).rcode() == dns.rcode.NXDOMAIN
+            else:
+                await check_names(port)
+
+
+@pytest.mark.needs("mounts", "ip", "systemd-resolved")
+def test_systemd_resolved() -> None:
+    command = [
+        *OWN_MOUNTS,
+        "--net",
+        sys.executable,
+        "-m",
+        "tests.unit.agent.dns.resolved",
+        next(filter(os.path.exists, RESOLVED)),
+    ]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=280, check=False)
+    assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.needs("haproxy")
+async def test_haproxy_follows_a_service(tmp_path: Path) -> None:
+    """Its servers are the instances, also several of one host; when some go, requests go to the others."""
+
+    async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"\r\n\r\n")
+        own = str(writer.get_extra_info("sockname")[1])
+        writer.write(f"HTTP/1.0 200 OK\r\nContent-Length: {len(own)}\r\n\r\n{own}".encode())
+        writer.close()
+
+    (port,) = own_ports(1)
+    made, listeners = HandmadeCatalog(), [await asyncio.start_server(answer, HOST, 0) for _ in range(3)]
+    ports = [one.sockets[0].getsockname()[1] for one in listeners]
+
+    def register(*instances: int) -> None:
+        for number in instances:
+            service = ServiceDefinition(f"web{number}", "web", port=number)
+            made.add(node("h1", HOST, {"consul-network-segment": ""}), service, "passing")
+
+    async def reached() -> str:
+        try:
+            reader, writer = await asyncio.open_connection(HOST, port)
+            writer.write(b"GET / HTTP/1.0\r\n\r\n")
+            text = (await reader.read()).decode()
+            writer.close()
+        except OSError:
+            return ""
+        return text.rpartition("\r\n")[2] if " 200 " in text else ""
+
+    async def await_ports(expected: set[str]) -> None:
+        async with asyncio.timeout(START_S * 2):
+            while {await reached() for _ in range(6)} != expected:  # noqa: ASYNC110  HAProxy has no event for it
+                await asyncio.sleep(0.1)
+
+    register(*ports)
+    async with serving(made, DnsSettings()) as (agent, agent_port):
+        file = tmp_path / "haproxy.cfg"
+        file.write_text(
+            "defaults\n mode http\n timeout connect 1s\n timeout client 5s\n timeout server 5s\n"
+            f"frontend front\n bind {HOST}:{port}\n default_backend web\n{shown('haproxy', agent_port)}"
+        )
+        async with running("haproxy", "-db", "-f", str(file)):
+            await await_ports(set(map(str, ports)))
+            made.remove("web")
+            register(ports[0])
+            agent._resolver.forget_answers()
+            await await_ports({str(ports[0])})
+    for one in listeners:
+        one.close()

@@ -1,0 +1,304 @@
+"""The sockets, asked by dnspython and by `dig`."""
+
+import asyncio
+import contextlib
+import select
+import socket
+import subprocess
+import sys
+from collections.abc import AsyncIterator, Iterator
+from contextlib import ExitStack
+from unittest.mock import Mock
+
+import dns.asyncquery
+import dns.message
+import dns.rcode
+import pytest
+
+from coordd.errors import InUseError
+from coordd.messages.query import ListNodes, ListServices, NodeCatalog, Query, ServiceHealth
+from coordd_agent.catalog.locality import UNKNOWN
+from coordd_agent.dns.datagrams import BATCH, HEAD, REST, Datagrams
+from coordd_agent.dns.resolver import Resolver
+from coordd_agent.dns.server import DnsServer, bind_pair
+from coordd_agent.settings import DnsSettings, ServiceTtl
+from tests.support.ports import own_ports
+from tests.unit.agent.dns.catalog import HandmadeCatalog
+from tests.unit.agent.dns.test_packets import large
+from tests.unit.agent.fakes import eventually
+
+HOST = "127.0.0.1"
+
+
+@contextlib.asynccontextmanager
+async def serving(catalog: HandmadeCatalog, settings: DnsSettings) -> AsyncIterator[tuple[DnsServer, int]]:
+    async with asyncio.TaskGroup() as group:
+        sockets = bind_pair(HOST, *own_ports(1), "test")
+        async with DnsServer(Resolver(catalog, settings), sockets, group.create_task) as server:
+            yield server, int(server.address.rpartition(":")[2])
+
+
+def question(name: str = "big.service.coord", qtype: str = "A") -> dns.message.Message:
+    return dns.message.make_query(name, qtype)
+
+
+async def udp(port: int, query: dns.message.Message, patience_s: float = 60) -> dns.message.Message:
+    return await dns.asyncquery.udp(query, HOST, port=port, timeout=patience_s)
+
+
+async def test_udp_and_tcp() -> None:
+    async with serving(large(30), DnsSettings()) as (_, port):
+        for _ in range(20):
+            assert len((await udp(port, question())).answer[0]) == 3
+        for _ in range(3):
+            reply = await dns.asyncquery.tcp(question(), HOST, port=port, timeout=60)
+            assert len(reply.answer[0]) == 30
+
+
+async def test_a_missing_view_is_waited_for() -> None:
+    catalog = large(2)
+    catalog.unknown.add(ServiceHealth("big"))
+    async with serving(catalog, DnsSettings()) as (_, port):
+        assert len((await udp(port, question())).answer[0]) == 2
+        assert catalog.waited_for == [ServiceHealth("big")]
+
+
+async def test_in_a_flood_of_names_lists_say_what_does_not_exist() -> None:
+    catalog = large(2)
+    names = ["x1.service", "x2.service", "x3.node", "x4.node", "big.service"]
+    lists: list[Query] = [ListServices(), ListNodes()]
+    catalog.unknown |= {ServiceHealth("x1"), ServiceHealth("x2"), ServiceHealth("big"), *lists}
+    catalog.unknown |= {NodeCatalog("x3"), NodeCatalog("x4")}
+    catalog.flooded = True
+    async with serving(catalog, DnsSettings()) as (server, port):
+        rcodes = [(await udp(port, question(f"{name}.coord"))).rcode() for name in names]
+    assert rcodes == [dns.rcode.NXDOMAIN] * 4 + [dns.rcode.NOERROR]
+    assert not catalog.unknown & set(lists)
+    assert {ServiceHealth("x2"), NodeCatalog("x4")} <= catalog.unknown  # nobody asked the servers for them
+    assert server._resolver._shapes._shapes.keys() <= {ServiceHealth("big"), *lists}
+
+
+class Unreachable(HandmadeCatalog):
+    """No view comes until `reached`."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.reached = asyncio.Event()
+
+    async def wait_for(self, queries: object) -> None:
+        await self.reached.wait()
+
+
+async def test_servfail_while_nothing_was_ever_known() -> None:
+    catalog = Unreachable()
+    catalog.unknown.add(ServiceHealth("big"))
+    async with serving(catalog, DnsSettings(max_wait_ms=50)) as (_, port):
+        reply = await udp(port, question())
+        assert (reply.rcode(), reply.authority) == (dns.rcode.SERVFAIL, [])
+        catalog.unknown.clear()
+        assert (await udp(port, question())).rcode() == dns.rcode.NXDOMAIN
+
+
+async def test_finished_answers_are_no_longer_given_when_views_are_too_old() -> None:
+    catalog = large(1)
+    async with serving(catalog, DnsSettings(max_wait_ms=20)) as (_, port):
+        for old in (False, True, False):
+            catalog.old = old
+            for _ in range(2):
+                over_udp = await udp(port, question())
+                over_tcp = await dns.asyncquery.tcp(question(), HOST, port=port, timeout=60)
+                expected = dns.rcode.SERVFAIL if old else dns.rcode.NOERROR
+                assert over_udp.rcode() == over_tcp.rcode() == expected
+
+
+async def test_other_settings_count_at_once() -> None:
+    async with serving(large(3), DnsSettings()) as (server, port):
+        for ttl_s, limit in ((0, 3), (7, 2)):
+            server._resolver.use(
+                DnsSettings(service_ttl=(ServiceTtl(name="*", ttl_s=ttl_s),), a_record_limit=limit), UNKNOWN
+            )
+            for _ in range(3):
+                (records,) = (await udp(port, question())).answer
+                assert (records.ttl, len(records)) == (ttl_s, limit)
+
+
+async def test_those_who_wait_are_bounded() -> None:
+    catalog = Unreachable()
+    names = [f"s{number}" for number in range(10)]
+    catalog.unknown |= {ServiceHealth(name) for name in names}
+    async with serving(catalog, DnsSettings(max_wait_ms=600_000, max_waiting=4)) as (server, port):
+        asked = [asyncio.ensure_future(udp(port, question(f"{name}.service.coord"))) for name in names]
+        await eventually(lambda: server._resolver.counters.dropped == 6)
+        catalog.reached.set()
+        await eventually(lambda: sum(one.done() for one in asked) == 4)
+        assert [one.result().rcode() for one in asked if one.done()] == [dns.rcode.SERVFAIL] * 4
+        for one in asked:
+            one.cancel()
+
+
+async def test_tcp_pipelining() -> None:
+    async with serving(large(5), DnsSettings()) as (_, port):
+        reader, writer = await asyncio.open_connection(HOST, port)
+        queries = [question(), question("none.service.coord"), question(qtype="SRV")]
+        for query in queries:
+            wire = query.to_wire()
+            writer.write(len(wire).to_bytes(2, "big") + wire)
+        for query in queries:
+            size = int.from_bytes(await reader.readexactly(2), "big")
+            assert dns.message.from_wire(await reader.readexactly(size)).id == query.id
+        writer.close()
+        await writer.wait_closed()
+
+
+async def test_idle_and_broken_connections_end() -> None:
+    async with serving(large(5), DnsSettings(tcp_idle_ms=100)) as (_, port):
+        for first_bytes in (b"", b"\0\xffhalf a message", b"\0\x04junk"):
+            reader, writer = await asyncio.open_connection(HOST, port)
+            writer.write(first_bytes)
+            async with asyncio.timeout(60):
+                assert await reader.read() == b""
+            writer.close()
+            await writer.wait_closed()
+
+
+async def test_connections_are_bounded() -> None:
+    async with serving(large(5), DnsSettings(tcp_connections=2)) as (server, port):
+        opened = [await asyncio.open_connection(HOST, port) for _ in range(2)]
+        async with asyncio.timeout(60):
+            while server.tcp_connections < 2:  # noqa: ASYNC110  the server has no event for it
+                await asyncio.sleep(0.01)
+            reader, writer = await asyncio.open_connection(HOST, port)
+            assert await reader.read() == b""
+        for _, one in [*opened, (reader, writer)]:
+            one.close()
+            with contextlib.suppress(ConnectionError):
+                await one.wait_closed()
+
+
+async def test_a_connection_that_comes_at_the_end_starts_nothing() -> None:
+    async with serving(large(5), DnsSettings()) as (server, _):
+        pass
+    writer = Mock()
+    server._connected(Mock(), writer)  # its tasks have ended, and raise an error for another one
+    writer.close.assert_called_once()
+
+
+async def test_a_flood_leaves_time_for_others() -> None:
+    async with serving(large(5), DnsSettings()) as (_, port):
+        wire = question().to_wire()
+        loop = asyncio.get_running_loop()
+        transport, _ = await loop.create_datagram_endpoint(asyncio.DatagramProtocol, remote_addr=(HOST, port))
+        for _ in range(500):
+            transport.sendto(wire)
+        assert (await dns.asyncquery.tcp(question(), HOST, port=port, timeout=60)).answer
+        transport.close()
+
+
+def test_a_port_in_use_is_said_so() -> None:
+    udp_socket, tcp_socket = bind_pair(HOST, *own_ports(1), "test")
+    with udp_socket, tcp_socket:
+        port = udp_socket.getsockname()[1]
+        with pytest.raises(InUseError, match=f"dns.address {HOST}:{port} can't be used: address already in use"):
+            bind_pair(HOST, port, f"{HOST}:{port}")
+
+
+@pytest.mark.needs("dig")
+async def test_dig() -> None:
+    async with serving(large(2), DnsSettings()) as (_, port):
+
+        async def dig(*words: str) -> str:
+            command = ["dig", f"@{HOST}", "-p", str(port), *words]
+            process = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE)
+            return (await process.communicate())[0].decode()
+
+        assert sorted((await dig("big.service.coord", "+short")).split()) == ["10.0.0.1", "10.0.0.2"]
+        shown = await dig("SRV", "_big._tcp.service.coord", "+tcp")
+        assert "1 1 80 0a000001.addr.dc1.coord." in shown
+        assert "status: NXDOMAIN" in await dig("NO.service.coord")
+        assert "SERVER: 127.0.0.1" in shown
+
+
+@pytest.mark.needs("mounts", "ip")
+def test_an_answer_comes_from_the_address_that_was_asked() -> None:
+    command = ["unshare", "--net", sys.executable, "-m", "tests.unit.agent.dns.any_address"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=280, check=False)
+    assert done.returncode == 0, done.stderr
+
+
+# --- batches of datagrams: each reply goes to its own sender, under its own id ---
+
+
+class Side:
+    """A server's socket, and clients that have asked it."""
+
+    def __init__(self, stack: ExitStack) -> None:
+        self._stack = stack
+        self._udp = stack.enter_context(socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
+        self._udp.bind((HOST, 0))
+        self.datagrams = Datagrams(self._udp)
+
+    def ask(self, packet: bytes) -> socket.socket:
+        client = self._stack.enter_context(socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
+        client.settimeout(10)
+        client.connect(self._udp.getsockname())
+        client.send(packet)
+        return client
+
+    def receive(self) -> list[bytes]:
+        assert select.select([self._udp], [], [], 10)[0]
+        return self.datagrams.receive()
+
+
+@pytest.fixture
+def side() -> Iterator[Side]:
+    with ExitStack() as stack:
+        yield Side(stack)
+
+
+def is_silent(client: socket.socket) -> bool:
+    return not select.select([client], [], [], 0)[0]
+
+
+def test_each_reply_goes_to_its_sender_and_an_empty_one_to_nobody(side: Side) -> None:
+    clients = [side.ask(b"%02dquestion %d" % (number, number)) for number in range(6)]
+    assert side.receive() == [b"question %d" % number for number in range(6)]
+    assert side.datagrams.near(6) == [True] * 6
+    assert side.datagrams.answer([b"", b"a", b"bb" * 5_000, b"", b"", b"c"]) == 0
+    assert [clients[number].recv(65_535) for number in (1, 2, 5)] == [b"01a", b"02" + b"bb" * 5_000, b"05c"]
+    assert all(is_silent(clients[number]) for number in (0, 3, 4))
+    assert side.datagrams.receive() == []
+
+
+def test_a_sender_is_answered_after_later_batches(side: Side) -> None:
+    first = side.ask(b"01first")
+    side.receive()
+    sender = side.datagrams.sender(0)
+    second = side.ask(b"02second")
+    side.receive()
+    assert side.datagrams.host(sender) == HOST
+    assert side.datagrams.send(b"01later", sender) == 0
+    assert side.datagrams.answer([b"now"]) == 0
+    assert (first.recv(100), second.recv(100)) == (b"01later", b"02now")
+
+
+def test_a_batch_is_bounded(side: Side) -> None:
+    client = side.ask(b"00")
+    for _ in range(BATCH + 5):
+        client.send(b"00x")
+    assert [len(side.receive()), len(side.receive())] == [BATCH, 6]
+
+
+@pytest.mark.parametrize("size", [0, 1, 2, 12, HEAD - 1, HEAD, HEAD + 1, HEAD + REST, HEAD + REST + 1])
+def test_datagrams_of_any_size(side: Side, size: int) -> None:
+    packet = bytes(number % 251 for number in range(size))
+    side.ask(packet)
+    (question,) = side.receive()
+    assert question[: HEAD - 2] == packet[2:HEAD]
+    assert side.datagrams.packet(0) == packet[: HEAD + REST]
+
+
+def test_what_the_kernel_refuses_is_counted(side: Side) -> None:
+    client = side.ask(b"00x")
+    side.receive()
+    assert side.datagrams.answer([bytes(70_000)]) == 1, "no datagram is that long"
+    assert is_silent(client)

@@ -1,0 +1,205 @@
+"""etcd's users and roles: who may what, and what is left if a caller goes away between any two steps."""
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from coordd.access.sealing import hash_of
+from coordd.messages.acl import AclSetToken
+from coordd.messages.query import ListTokens, Tokens
+from coordd_agent.etcd.auth import USER
+from coordd_agent.etcd.caller import Caller
+from coordd_agent.etcd.errors import EtcdError
+from coordd_agent.etcd.passwords import derived
+from tests.unit.agent.etcd.served import Etcd
+from tests.unit.state.backups.exported import export_of
+from tests.unit.state.backups.test_restore import restore
+
+MOST_STEPS = 12
+
+
+async def ends_before(etcd: Etcd, step: int, name: str, token: str = "", /, **fields: Any) -> bool:
+    """Call a method whose caller goes away after so many writes. False: it has fewer."""
+    etcd.state.lost_write = step
+    try:
+        await etcd.call(name, token, **fields)
+    except asyncio.CancelledError:
+        return True
+    finally:
+        etcd.state.lost_write = None
+    return False
+
+
+async def test_whenever_the_caller_goes_away_root_can_log_in_once_access_control_is_on() -> None:
+    for step in range(MOST_STEPS):
+        etcd = Etcd()
+        await etcd.root()
+        interrupted = await ends_before(etcd, step, "AuthEnable")
+        root = ""
+        if (await etcd.call("AuthStatus")).enabled:
+            root = await etcd.login("root", "r")
+        await etcd.call("AuthEnable", root)
+        root = await etcd.login("root", "r")
+        assert list((await etcd.call("UserList", root)).users) == ["root"]
+        tokens = await Caller(etcd.cluster, root).read(ListTokens(), Tokens)
+        assert [one.description for one in tokens.tokens] == ["root"], "nothing is left of the first call"
+        if not interrupted:
+            assert step > 1
+            return
+    pytest.fail("it has more steps than that")
+
+
+async def test_a_password_that_is_changed_leaves_no_other_and_the_same_leases(etcd: Etcd) -> None:
+    await etcd.root()
+    await etcd.call("RoleAdd", name="web")
+    await etcd.call("UserAdd", name="ann", password="old")
+    await etcd.call("UserGrantRole", user="ann", role="web")
+    await etcd.call("AuthEnable")
+    root, before = await etcd.login("root", "r"), await etcd.login("ann", "old")
+    lease = (await etcd.call("LeaseGrant", before, TTL=60)).ID
+    assert await ends_before(etcd, 0, "UserChangePassword", root, name="ann", password="new")
+    after = await etcd.login("ann", "new")
+    with pytest.raises(EtcdError, match="authentication failed"):
+        await etcd.login("ann", "old")
+    with pytest.raises(EtcdError, match="invalid auth token"):
+        await etcd.call("LeaseRevoke", before, ID=lease)
+    await etcd.call("LeaseRevoke", after, ID=lease)
+
+
+async def test_a_second_password_of_an_earlier_version_ends_with_the_next_change(etcd: Etcd) -> None:
+    """Also if the user returns to it."""
+    for accessor, password in (("first", "old"), ("second", "new")):
+        secret = hash_of(derived("c1", "ann", password))
+        etcd.state.world.done(AclSetToken(accessor, secret, "ann", method=USER))
+    await etcd.call("UserChangePassword", name="ann", password="old")
+    tokens = await Caller(etcd.cluster, "").read(ListTokens(), Tokens)
+    assert [one.accessor for one in tokens.tokens] == ["second"]
+
+
+async def test_a_lease_from_before_access_control_is_for_whoever_may_write_its_keys(etcd: Etcd) -> None:
+    await etcd.root()
+    await etcd.call("RoleAdd", name="web")
+    await etcd.call("RoleGrantPermission", name="web", perm={"key": b"app", "permType": 2})
+    await etcd.call("UserAdd", name="ann", password="a")
+    await etcd.call("UserGrantRole", user="ann", role="web")
+    of_all, hers = [(await etcd.call("LeaseGrant", TTL=60)).ID for _ in range(2)]
+    await etcd.call("Put", key=b"other", lease=of_all)
+    await etcd.call("Put", key=b"app", lease=hers)
+    await etcd.call("AuthEnable")
+    ann = await etcd.login("ann", "a")
+    for method, fields in (("LeaseRevoke", {"ID": of_all}), ("Put", {"key": b"app", "lease": of_all})):
+        with pytest.raises(EtcdError, match="permission denied"):
+            await etcd.call(method, ann, **fields)
+    await etcd.call("Put", ann, key=b"app", lease=hers)
+    await etcd.call("LeaseRevoke", ann, ID=hers)
+
+
+async def test_passwords_go_along_into_another_cluster() -> None:
+    old, new = Etcd("old"), Etcd("new")
+    await old.root()
+    await old.call("AuthEnable")
+    export = export_of(old.state.world.machine)
+    restore(new.state.world, export.info, iter(export.next, b""))
+    await new.login("root", "r")
+
+
+async def test_nobody_waits_for_a_change_whose_caller_went_away(etcd: Etcd) -> None:
+    await etcd.call("RoleAdd", name="web")
+    await etcd.call("UserAdd", name="ann")
+    for step in range(MOST_STEPS):
+        if not await ends_before(etcd, step, "UserGrantRole", user="ann", role="web"):
+            break
+        async with asyncio.timeout(30):
+            await etcd.call("UserRevokeRole", name="ann", role="web")
+    assert step
+
+
+async def test_changes_at_once_are_all_kept(etcd: Etcd) -> None:
+    roles = [f"r{number}" for number in range(8)]
+    await asyncio.gather(*(etcd.call("RoleAdd", name=role) for role in roles))
+    added = await asyncio.gather(*(etcd.call("UserAdd", name="ann") for _ in range(3)), return_exceptions=True)
+    assert sum(isinstance(one, EtcdError) for one in added) == 2
+    await asyncio.gather(*(etcd.call("UserGrantRole", user="ann", role=role) for role in roles))
+    assert list((await etcd.call("UserGet", name="ann")).roles) == roles
+    perms = [{"key": bytes((65 + number,))} for number in range(8)]
+    await asyncio.gather(*(etcd.call("RoleGrantPermission", name="r0", perm=perm) for perm in perms))
+    assert len((await etcd.call("RoleGet", role="r0")).perm) == 8
+
+
+async def test_the_role_root_counts_whenever_it_was_given_until_it_is_deleted(etcd: Etcd) -> None:
+    await etcd.root()
+    for name in ("ann", "bob"):
+        await etcd.call("UserAdd", name=name, password="a")
+    await etcd.call("UserGrantRole", user="ann", role="root")
+    await etcd.call("AuthEnable")
+    ann = await etcd.login("ann", "a")
+    await etcd.call("UserGrantRole", ann, user="bob", role="root")
+    bob = await etcd.login("bob", "a")
+    await etcd.call("UserRevokeRole", bob, name="ann", role="root")
+    with pytest.raises(EtcdError, match="permission denied"):
+        await etcd.call("UserList", ann)
+    await etcd.call("AuthDisable", bob)
+    await etcd.call("RoleDelete", role="root")
+    await etcd.root_role()
+    await etcd.call("AuthEnable")
+    with pytest.raises(EtcdError, match="permission denied"):
+        await etcd.call("UserList", bob)
+    assert (await etcd.call("UserList", await etcd.login("root", "r"))).users
+
+
+async def test_the_role_root_need_not_be_added_and_a_range_needs_no_first_key(etcd: Etcd) -> None:
+    await etcd.call("UserAdd", name="root", password="r")
+    await etcd.call("UserGrantRole", user="root", role="root")
+    await etcd.call("RoleAdd", name="web")
+    await etcd.call("RoleGrantPermission", name="web", perm={"range_end": b"b"})
+    await etcd.call("UserAdd", name="ann", password="a")
+    await etcd.call("UserGrantRole", user="ann", role="web")
+    await etcd.call("AuthEnable")
+    await etcd.call("Range", await etcd.login("ann", "a"), key=b"a")
+    assert list((await etcd.call("RoleList", await etcd.login("root", "r"))).roles) == ["root", "web"]
+
+
+async def test_the_token_of_a_user_without_a_password_is_known_to_nobody(etcd: Etcd) -> None:
+    await etcd.root()
+    await etcd.call("UserAdd", name="ann")
+    await etcd.call("AuthEnable")
+    secret = derived("c1", "ann", "")
+    with pytest.raises(EtcdError, match="invalid auth token"):
+        await etcd.call("UserGet", secret, name="ann")
+
+
+@pytest.mark.parametrize("level", [5, 6])
+async def test_servers_of_earlier_versions_take_all_but_a_new_password(level: int) -> None:
+    """Agents may be upgraded first."""
+    etcd = Etcd(level=level)
+    await etcd.root()
+    await etcd.call("RoleAdd", name="web")
+    await etcd.call("RoleGrantPermission", name="web", perm={"key": b"a"})
+    await etcd.call("UserAdd", name="ann", password="a")
+    await etcd.call("UserGrantRole", user="ann", role="web")
+    with pytest.raises(EtcdError, match="user name already exists"):
+        await etcd.call("UserAdd", name="ann", password="b")
+    with pytest.raises(EtcdError, match="once all servers have been upgraded"):
+        await etcd.call("UserChangePassword", name="ann", password="b")
+    await etcd.call("AuthEnable")
+    await etcd.call("Range", await etcd.login("ann", "a"), key=b"a")
+
+
+@pytest.mark.parametrize("role", ["web", "team/web", "team_2Fweb", "a b", "ünï", "-", "_", "etcd_", "%2F", "\n"])
+async def test_roles_may_have_any_name(etcd: Etcd, role: str) -> None:
+    await etcd.call("RoleAdd", name=role)
+    await etcd.call("RoleGrantPermission", name=role, perm={"key": b"a"})
+    await etcd.call("UserAdd", name=role, password="a")
+    await etcd.call("UserGrantRole", user=role, role=role)
+    assert list((await etcd.call("UserGet", name=role)).roles) == [role]
+    assert list((await etcd.call("RoleList")).roles) == [role]
+
+
+async def test_ranges_of_keys_that_are_no_text_can_be_granted(etcd: Etcd) -> None:
+    await etcd.call("RoleAdd", name="web")
+    wanted = [(b"a\0b", b"b"), (b"\x80", b"\xc0")]
+    for key, end in wanted:
+        await etcd.call("RoleGrantPermission", name="web", perm={"key": key, "range_end": end})
+    shown = (await etcd.call("RoleGet", role="web")).perm
+    assert [(one.key, one.range_end) for one in shown] == wanted

@@ -1,0 +1,124 @@
+"""What a request waits for before it is answered."""
+
+import asyncio
+from typing import Any, cast
+
+import pytest
+
+from coordd.errors import OutcomeUnknownError
+from coordd.messages.client import Body, ReadResult, ReplyBody, Servers, ServersRequest, Written
+from coordd.messages.command import Done
+from coordd.messages.keyspace import (
+    Choice,
+    Chosen,
+    Compare,
+    Deleted,
+    DeleteRange,
+    HistoryInfo,
+    KvOutcome,
+    Put,
+    PutDone,
+    Range,
+    ReadRange,
+)
+from coordd.quotas import OF_HOST, OF_TOKEN
+from coordd_agent.access.quotas import UNAUTHENTICATED
+from coordd_agent.etcd.caller import Backend, Caller
+from coordd_agent.etcd.errors import EtcdError
+from tests.unit.agent.etcd.served import Etcd
+from tests.unit.agent.etcd.test_grpc import NoAuthorizers
+
+
+async def test_requests_wait_until_the_cluster_was_asked_for_a_history() -> None:
+    """Else the first ones after the agent's start are refused: the cluster has no history yet."""
+
+    cluster = Backend(cast(Any, None), cast(Any, NoAuthorizers()))
+    cluster.prepared.clear()
+    request = asyncio.ensure_future(Caller(cluster, "").demand_admission())
+    done, _ = await asyncio.wait([request], timeout=0.05)
+    assert not done
+    cluster.prepared.set()
+    await asyncio.wait_for(request, 60)
+
+
+class _Idle:
+    """Nobody has asked for a key yet."""
+
+    async def ask(self, body: Body, *_: object) -> ReplyBody:
+        if isinstance(body, ServersRequest):
+            return Servers("c", "", ())
+        return ReadResult(1, HistoryInfo(enabled=True, revision=7))
+
+
+async def test_what_is_left_of_a_lost_reply_is_told() -> None:
+    """The write was sent again, and the servers tell only that it took effect."""
+
+    class Repeated:
+        async def write(self, *_: object) -> ReplyBody:
+            return Written(Done(7))
+
+    caller = Caller(Backend(cast(Any, Repeated()), cast(Any, NoAuthorizers())), "")
+    assert await caller.change(Put("a", b"1")) == KvOutcome(7, 7, PutDone())
+    update = Choice((Compare("a", "modify", "=", 5),), (Put("a", b"1"),), (ReadRange("a"),))
+    assert await caller.change(update) == KvOutcome(7, 7, Chosen(True, (PutDone(),)))
+    deletion = Choice((Compare("a", "modify", "=", 5),), (DeleteRange("a"),), (ReadRange("a"),))
+    assert await caller.change(deletion) == KvOutcome(7, 7, Chosen(True, (Deleted(1),)))
+    for operation in (
+        Put("a", b"1", previous=True),
+        DeleteRange("a"),
+        Choice((), (Put("a", b"1"), ReadRange("a"))),
+        Choice((Compare("b", "modify", "=", 5), Compare("a", "modify", "=", 0)), (DeleteRange("a"),)),
+        Choice((), (Put("a", b"1"), Choice((), (Put("b", b"1"),)))),
+    ):
+        with pytest.raises(OutcomeUnknownError, match="took effect, but what it showed was lost"):
+            await caller.change(operation)
+
+
+async def test_a_transaction_that_has_changed_nothing_runs_again_if_its_reply_was_lost() -> None:
+    """Kubernetes' API server would otherwise answer 500 after the death of a leader."""
+    found = KvOutcome(8, 6, Chosen(False, (Range((), 0),)))
+    answers = iter([Done(7, ok=False), found, Done(9, ok=False)])
+
+    class Repeated:
+        async def write(self, *_: object) -> ReplyBody:
+            return Written(next(answers))
+
+    caller = Caller(Backend(cast(Any, Repeated()), cast(Any, NoAuthorizers())), "")
+    compare = (Compare("a", "modify", "=", 5),)
+    assert await caller.change(Choice(compare, (Put("a", b"1"),), (ReadRange("a"),))) == found
+    with pytest.raises(OutcomeUnknownError, match="found that its comparisons fail"):
+        await caller.change(Choice(compare, (), (Put("a", b"2"), ReadRange("a"))))
+
+
+async def test_the_first_response_of_an_agent_tells_where_the_keys_stand() -> None:
+    """Clients follow the changes behind the revision that a new lease came with."""
+    cluster = Backend(cast(Any, _Idle()), cast(Any, NoAuthorizers()))
+    assert (await Caller(cluster, "").header()).revision == 7
+
+
+async def test_invented_tokens_have_one_share_of_the_memory_together(etcd: Etcd) -> None:
+    await etcd.root()
+    await etcd.call("AuthEnable")
+    token = await etcd.login("root", "r")
+    await etcd.call("Range", token, key=b"a")
+    with pytest.raises(EtcdError):
+        await etcd.call("Range", "invented", key=b"a")
+    invented, another, root = (etcd.cluster.hold(one, "10.0.0.1")._caller for one in ("invented", "another", token))
+    assert invented == another == ((UNAUTHENTICATED, ""), (OF_HOST, "10.0.0.1"))
+    assert {kind for kind, _ in root} == {OF_TOKEN, OF_HOST}
+
+
+async def test_who_gives_up_a_lock_leaves_no_key_behind(etcd: Etcd) -> None:
+    """Also while the key is on its way."""
+
+    lease = (await etcd.call("LeaseGrant", TTL=60)).ID
+    for steps in range(40):
+        waiting = asyncio.ensure_future(etcd.call("Lock", name=b"job", lease=lease))
+        for _ in range(steps):
+            await asyncio.sleep(0)
+        if waiting.done():
+            return
+        waiting.cancel()
+        await asyncio.wait((waiting,))
+        assert not (await etcd.call("Range", key=b"job/", range_end=b"job0")).count, f"after {steps} steps"
+    pytest.fail("the lock is never taken")

@@ -1,0 +1,170 @@
+"""Which endpoints the member list names, to whom; and when the agent enables the key history."""
+
+import asyncio
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+
+from coordd.errors import ConflictError, DeniedError, NoLeaderError
+from coordd.messages.client import Write
+from coordd.messages.command import LaterFields, Register
+from coordd_agent.catalog.etcd_endpoint import EtcdEndpoint, etcd_endpoint
+from coordd_agent.etcd import history
+from coordd_agent.etcd.caller import Caller
+from coordd_agent.etcd.connection import wire
+from coordd_agent.etcd.connection.server import METHODS
+from coordd_agent.etcd.endpoints import MAX_ENDPOINTS
+from coordd_agent.etcd.errors import EtcdError
+from coordd_agent.settings import AgentSettings, EtcdSettings, HttpSettings, TlsSettings
+from tests.unit.agent.etcd.served import Etcd
+from tests.unit.agent.etcd.test_client_compatibility import enable_auth
+
+(MEMBER_LIST,) = [method for method in METHODS if method.name.endswith("/MemberList")]
+OWN = EtcdEndpoint("http://10.0.0.1:2379")
+
+
+def agent_at(own: EtcdEndpoint = OWN, **nodes: dict[str, Any]) -> Etcd:
+    etcd = Etcd()
+    etcd.cluster.endpoints.own = lambda: own
+    for node, fields in nodes.items():
+        etcd.state.world.done(Register(node, "10.0.0.9", later_fields=(LaterFields("node", "", fields),)))
+    return etcd
+
+
+def advertised(url: str, transport: str = "plain", *, is_loopback: bool = False) -> dict[str, str]:
+    return EtcdEndpoint(url, transport, is_loopback).node_fields()
+
+
+async def listed(etcd: Etcd, token: str = "", client: str = "10.0.0.200") -> list[str]:
+    response = await MEMBER_LIST.answer(Caller(etcd.cluster, token, address=client), wire.MemberListRequest())
+    return [url for member in response.members for url in member.clientURLs]
+
+
+async def enable_auth_for_agent(etcd: Etcd) -> str:
+    """Enable access control, give the agent a token, and return that of a user without permissions."""
+    root = await enable_auth(etcd)
+    etcd.cluster.endpoints._agent_token = lambda: root
+    await etcd.call("UserAdd", root, name="ann", password="a")
+    return await etcd.login("ann", "a")
+
+
+@pytest.mark.parametrize(
+    ("address", "tls", "client_ca", "expected"),
+    [
+        ("", False, None, EtcdEndpoint()),
+        ("0.0.0.0:2379", False, None, EtcdEndpoint("http://10.0.0.7:2379")),
+        ("[::1]:2379", False, None, EtcdEndpoint("http://[::1]:2379", "plain", True)),
+        ("10.0.0.8:2379", True, None, EtcdEndpoint("https://10.0.0.8:2379", "tls")),
+        ("10.0.0.8:2379", True, Path("ca.pem"), EtcdEndpoint("https://10.0.0.8:2379", "mtls")),
+    ],
+)
+def test_endpoint_follows_from_settings(
+    address: str, tls: bool, client_ca: Path | None, expected: EtcdEndpoint
+) -> None:
+    http = HttpSettings(tls=TlsSettings(client_ca_file=client_ca))
+    settings = replace(AgentSettings(), etcd=EtcdSettings(address=address, tls=tls), http=http)
+    assert etcd_endpoint(settings, "10.0.0.7") == expected
+
+
+async def test_only_endpoints_that_the_client_can_use_are_listed() -> None:
+    etcd = agent_at(
+        own_node=OWN.node_fields(),
+        plain=advertised("http://10.0.0.2:2379"),
+        tls=advertised("https://10.0.0.3:2379", "tls"),
+        same_host=advertised("http://127.0.0.1:22379", is_loopback=True),
+        other_host={"etcd_url": "http://127.0.0.1:32379", "etcd_scope": "plain@other"},
+        without_etcd={"zone": "a"},
+    )
+    assert await listed(etcd) == [OWN.url, "http://10.0.0.2:2379"]
+    assert await listed(etcd, client="127.0.0.1") == [OWN.url, "http://127.0.0.1:22379", "http://10.0.0.2:2379"]
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
+        7,
+        "",
+        "http://[",
+        "http://h:port",
+        "http://h",
+        "unix://h:1",
+        "http://u@h:1",
+        "http://h:1/a",
+        "http://127.0.0.1:1",
+    ],
+)
+async def test_invalid_advertised_url_is_skipped(url: object) -> None:
+    etcd = agent_at(bad={"etcd_url": url, "etcd_scope": "plain"}, good=advertised("http://[fd00::2]:2379"))
+    assert await listed(etcd, client="127.0.0.1") == [OWN.url, "http://[fd00::2]:2379"]
+
+
+async def test_member_list_is_bounded() -> None:
+    urls = await listed(agent_at(**{f"n{number}": advertised(f"http://10.0.1.{number}:2379") for number in range(40)}))
+    assert (urls[0], len(urls), len(set(urls))) == (OWN.url, MAX_ENDPOINTS, MAX_ENDPOINTS)
+
+
+async def test_other_endpoints_are_shown_only_to_valid_tokens() -> None:
+    own = EtcdEndpoint("https://10.0.0.1:2379", "tls")
+    etcd = agent_at(own, b=advertised("https://10.0.0.2:2379", "tls"))
+    user = await enable_auth_for_agent(etcd)
+    assert await listed(etcd, user) == [own.url, "https://10.0.0.2:2379"]
+    assert await listed(etcd) == [own.url]
+    with pytest.raises(EtcdError, match="invalid auth token"):
+        await listed(etcd, "deleted")
+
+
+async def test_with_access_control_plain_urls_must_lead_to_a_server_host() -> None:
+    """Otherwise any enrolled host could collect the passwords of clients."""
+    etcd = agent_at(any_host=advertised("http://10.0.0.66:2379"), server_host=advertised("http://10.0.0.2:2379"))
+    etcd.state.server = msgspec.structs.replace(etcd.state.server, client_address="10.0.0.2:8311")
+    assert await listed(etcd) == [OWN.url, "http://10.0.0.2:2379", "http://10.0.0.66:2379"]
+    assert await listed(etcd, await enable_auth_for_agent(etcd)) == [OWN.url, "http://10.0.0.2:2379"]
+
+
+async def test_member_list_does_not_shrink_while_servers_are_unreachable() -> None:
+    etcd = agent_at(b=advertised("http://10.0.0.2:2379"))
+    before = await listed(etcd)
+    etcd.state.fault = NoLeaderError("no server can be reached")
+    assert await listed(etcd) == before == [OWN.url, "http://10.0.0.2:2379"]
+
+
+def starting(etcd: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(history, "_MIN_RETRY_S", 0)
+    etcd.cluster.health.is_starting = True
+    etcd.cluster.prepared.clear()
+
+
+async def attempts(etcd: Etcd, count: int) -> None:
+    """Wait until the cluster has received so many writes."""
+    async with asyncio.timeout(60):
+        while sum(isinstance(body, Write) for body in etcd.state.bodies) < count:  # noqa: ASYNC110
+            await asyncio.sleep(0)
+
+
+async def test_history_is_not_requested_before_enrolment(etcd: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:
+    starting(etcd, monkeypatch)
+    enrolling = [True, True, False]
+
+    def is_enrolling() -> bool:
+        assert (etcd.state.bodies, etcd.cluster.health.is_starting) == ([], True)
+        return enrolling.pop(0)
+
+    await history.enable_history(etcd.cluster, is_enrolling)
+    assert (enrolling, len(etcd.state.bodies), etcd.cluster.health.is_starting) == ([], 1, False)
+
+
+@pytest.mark.parametrize(("error", "is_starting"), [(ConflictError("level 1"), True), (DeniedError("no token"), False)])
+async def test_readiness_after_a_refusal(
+    etcd: Etcd, monkeypatch: pytest.MonkeyPatch, error: ConflictError | DeniedError, is_starting: bool
+) -> None:
+    starting(etcd, monkeypatch)
+    etcd.state.fault = error
+    task = asyncio.create_task(history.enable_history(etcd.cluster, lambda: False))
+    await attempts(etcd, 2)
+    assert etcd.cluster.health.is_starting == is_starting
+    etcd.state.fault = None
+    await task
+    assert (etcd.cluster.health.is_starting, etcd.cluster.prepared.is_set()) == (False, True)

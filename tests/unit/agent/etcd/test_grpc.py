@@ -1,0 +1,475 @@
+"""gRPC on our own HTTP/2, with the client side of the `h2` package at the other end."""
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Callable, Iterable
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+from h2.config import H2Configuration
+from h2.connection import H2Connection
+from h2.events import (
+    ConnectionTerminated,
+    DataReceived,
+    Event,
+    ResponseReceived,
+    StreamEnded,
+    StreamReset,
+    TrailersReceived,
+)
+from h2.settings import SettingCodes
+
+from coordd.errors import NotFoundError
+from coordd_agent.etcd.caller import Backend, Caller
+from coordd_agent.etcd.connection import http2, wire
+from coordd_agent.etcd.connection.grpc import MAX_MESSAGE_BYTES, WHOLE_S, Calls
+from coordd_agent.etcd.connection.http2 import LOOK_S, MAX_HEAD_BYTES, WRITE_S, Http2
+from coordd_agent.etcd.connection.stream import MUCH_UNSENT
+from coordd_agent.etcd.errors import EtcdError
+from coordd_agent.etcd.method import Method
+from coordd_agent.httpserver.rate_limit import Rates
+from coordd_agent.httpserver.reply import Reply
+from coordd_agent.httpserver.request import Incoming
+
+
+class NoAuthorizers:
+    enabled: bool | None = None
+
+    def is_management(self, token: str) -> bool:
+        return False
+
+    is_known_management = is_management
+
+    async def proves_management(self, token: str) -> bool:
+        return token == "root"
+
+
+async def echo(caller: Caller, request: Any) -> Any:
+    return wire.PutRequest(key=caller.token.encode(), value=request.value)
+
+
+async def fail(caller: Caller, request: Any) -> Any:
+    raise NotFoundError("not here: 100 %\n") if request.key else EtcdError(11, "étage")
+
+
+async def count(caller: Caller, requests: AsyncIterator[Any]) -> AsyncIterator[Any]:
+    async for request in requests:
+        for number in range(request.lease):
+            yield wire.PutRequest(lease=number, value=request.value)
+
+
+class Gateway:
+    """Answers what is no gRPC with what it was asked."""
+
+    def answer(self, incoming: Incoming) -> Reply:
+        about = {"Asked": f"{incoming.method} {incoming.path.decode()} {incoming.query.decode()}"}
+        return Reply(201, incoming.headers["host"].encode() + incoming.body, about)
+
+    def body_limit(self, incoming: Incoming) -> int:
+        return 100_000
+
+    def refuse_body(self, incoming: Incoming, size: int) -> Reply:
+        return Reply(413)
+
+
+class Client:
+    """Both ends in one process, without a socket."""
+
+    def __init__(self, user: str = "", more: Iterable[Method] = ()) -> None:
+        """`user` is the common name in the client's certificate, if it has one. `more` methods are those of a part of the API."""
+        self.user = user
+        self.client = H2Connection(H2Configuration(header_encoding="utf-8"))
+        self.client.initiate_connection()
+        methods = [
+            Method(f"t/{run.__name__}", "", "PutRequest", run, is_stream=run is count) for run in (echo, fail, count)
+        ]
+        methods += [one._replace(name=f"t/{one.name.partition('/')[2]}") for one in more]
+        cluster = self.cluster = Backend(
+            cast(Any, None),
+            cast(Any, NoAuthorizers()),
+            default_token=lambda: "nobody",
+            token_of=lambda user: {"ann": "that of ann"}.get(user, ""),
+        )
+        self.gateway = Gateway()
+        calls = Calls(cluster, {one.name: one for one in methods}, self.gateway)
+        self.server = Http2(calls.begin, idle_s=60)
+        self.events: list[Event] = []
+        self.sent = 0
+        """Bytes that the server has sent."""
+        self.reads = True
+        self.closed = False
+        self.server.connection_made(cast(Any, self))
+
+    # as a transport
+    def get_extra_info(self, name: str) -> Any:
+        if name == "ssl_object" and self.user:
+            subject = ((("organizationName", "x"),), (("commonName", self.user),))
+            return SimpleNamespace(getpeercert=lambda: {"subject": subject})
+        return ("192.0.2.1", 5) if name == "peername" else None
+
+    def write(self, data: bytes) -> None:
+        self.sent += len(data)
+        for event in self.client.receive_data(data):
+            self.events.append(event)
+            if isinstance(event, DataReceived) and self.reads:
+                self.client.acknowledge_received_data(event.flow_controlled_length, event.stream_id)
+
+    def close(self) -> None:
+        self.closed = True
+
+    abort = close
+
+    def pause_reading(self) -> None: ...
+
+    def resume_reading(self) -> None: ...
+
+    def is_closing(self) -> bool:
+        return self.closed
+
+    # as a client
+    def flush(self) -> None:
+        if data := self.client.data_to_send():
+            self.server.data_received(data)
+
+    def begin(self, method: str, **headers: str) -> int:
+        number = self.client.get_next_available_stream_id()
+        given = {"content-type": "application/grpc"} | {name.replace("_", "-"): text for name, text in headers.items()}
+        usual = {":method": "POST", ":scheme": "http", ":authority": "x", ":path": f"/t/{method}"}
+        self.client.send_headers(number, [*usual.items(), *given.items()])
+        return number
+
+    def send(self, number: int, data: bytes, *, end: bool = True) -> None:
+        self.flush()
+        if self.server._streams.get(number) is None:
+            return  # it was answered without a look at the request
+        while data:
+            self.flush()
+            size = min(len(data), self.client.local_flow_control_window(number), self.client.max_outbound_frame_size)
+            assert size, "the server allows no more"
+            self.client.send_data(number, data[:size])
+            data = data[size:]
+        if end:
+            self.client.end_stream(number)
+        self.flush()
+
+    def call(self, method: str, request: Any, **headers: str) -> int:
+        number = self.begin(method, **headers)
+        self.send(number, framed(request))
+        return number
+
+    async def wait(self, done: Callable[[], object]) -> None:
+        async with asyncio.timeout(60):
+            while not done():
+                await asyncio.sleep(0.001)
+                self.flush()
+
+    def data(self, number: int) -> bytes:
+        return b"".join(one.data for one in self.events if isinstance(one, DataReceived) and one.stream_id == number)
+
+    def status(self, number: int) -> dict[str, str]:
+        """Headers of the response, once it has ended."""
+        found: dict[str, str] = {}
+        for event in self.events:
+            if isinstance(event, ResponseReceived | TrailersReceived) and event.stream_id == number:
+                found |= {str(name): str(text) for name, text in event.headers}
+        return found if "grpc-status" in found or found.get(":status", "200") != "200" else {}
+
+
+@pytest.fixture
+async def client() -> Client:
+    return Client()
+
+
+def framed(message: Any) -> bytes:
+    data = message.SerializeToString()
+    return b"\0" + len(data).to_bytes(4, "big") + cast(bytes, data)
+
+
+async def test_a_call_is_answered_with_the_token_that_it_shows(client: Client) -> None:
+    shown = client.call("echo", wire.PutRequest(value=b"1"), token="secret")
+    none = client.call("echo", wire.PutRequest(value=b"2"))
+    await client.wait(lambda: client.status(shown) and client.status(none))
+    assert client.data(shown) == framed(wire.PutRequest(key=b"secret", value=b"1"))
+    assert client.data(none) == framed(wire.PutRequest(key=b"nobody", value=b"2"))
+    assert client.status(none)["grpc-status"] == "0"
+
+
+async def test_the_common_name_of_a_certificate_is_the_user() -> None:
+    for user, header, token in (("ann", "", b"that of ann"), ("ann", "secret", b"secret"), ("bob", "", b"nobody")):
+        client = Client(user)
+        number = client.call("echo", wire.PutRequest(), token=header)
+        await client.wait(lambda client=client, number=number: client.status(number))
+        assert client.data(number) == framed(wire.PutRequest(key=token))
+
+
+async def test_large_messages_pass_both_ways_within_the_windows(client: Client) -> None:
+    value = bytes(1_500_000)
+    number = client.call("echo", wire.PutRequest(value=value))
+    await client.wait(lambda: client.status(number))
+    assert client.data(number) == framed(wire.PutRequest(key=b"nobody", value=value))
+
+
+async def test_errors_have_their_code_and_text(client: Client) -> None:
+    known, own = client.call("fail", wire.PutRequest(key=b"x")), client.call("fail", wire.PutRequest())
+    missing = client.call("nothing", wire.PutRequest())
+    await client.wait(lambda: client.status(known) and client.status(own) and client.status(missing))
+    assert client.status(known)["grpc-status"] == "5"
+    assert client.status(known)["grpc-message"] == "coordd: not here: 100 %25%0A"
+    assert (client.status(own)["grpc-status"], client.status(own)["grpc-message"]) == ("11", "%C3%A9tage")
+    assert client.status(missing)["grpc-status"] == "12"
+
+
+@pytest.mark.parametrize("headers", [{"content_type": "text/plain"}, {"origin": "https://elsewhere.example"}])
+async def test_what_is_no_grpc_is_answered_by_the_gateway(client: Client, headers: dict[str, str]) -> None:
+    """Web pages among them: it judges which may ask."""
+    number = client.begin("echo?a=1", **headers)
+    client.send(number, bytes(90_000))
+    await client.wait(lambda: any(isinstance(event, StreamEnded) for event in client.events))
+    assert client.status(number) == {":status": "201", "asked": "POST /t/echo a=1"}
+    assert client.data(number) == b"x" + bytes(90_000)
+
+
+async def test_a_body_that_is_too_large_for_the_gateway_is_refused(client: Client) -> None:
+    number = client.begin("echo", content_type="text/plain")
+    client.send(number, bytes(100_001), end=False)
+    await client.wait(lambda: client.status(number))
+    assert client.status(number)[":status"] == "413"
+    assert not len(client.cluster.memory)
+
+
+async def test_a_streamed_answer_without_room_is_broken_off(client: Client) -> None:
+    client.reads = False
+    client.cluster.memory.most = 100_000
+
+    async def parts() -> AsyncIterator[bytes]:
+        for _ in range(3):
+            yield bytes(60_000)
+
+    cast(Any, client.gateway).answer = lambda incoming: Reply(200, parts())
+    client.send(client.begin("echo", content_type="application/json"), b"{}")
+    await client.wait(lambda: any(isinstance(event, StreamReset) for event in client.events))
+    assert sum(isinstance(event, ResponseReceived | TrailersReceived) for event in client.events) == 1
+    assert not any(isinstance(event, StreamEnded) for event in client.events)
+    assert not len(client.cluster.memory)
+
+
+async def test_an_answer_for_a_client_that_has_gone_takes_no_memory() -> None:
+    client, may_answer = Client(), asyncio.Event()
+
+    async def answer(incoming: Incoming) -> Reply:
+        await may_answer.wait()
+        return Reply(200, bytes(300_000))
+
+    cast(Any, client.gateway).answer = answer
+    client.send(client.begin("echo", content_type="application/json"), b"{}")
+    (stream,) = client.server._streams.values()
+    work = cast(Any, stream.receiver)._task
+    client.server.connection_lost(None)
+    may_answer.set()
+    await work
+    assert not len(client.cluster.memory)
+
+
+async def test_clients_with_less_room_for_headers_are_answered(client: Client) -> None:
+    client.client.update_settings({SettingCodes.HEADER_TABLE_SIZE: 0})
+    client.flush()
+    number = client.call("echo", wire.PutRequest(value=b"1"))
+    await client.wait(lambda: client.status(number))
+    assert client.status(number)["grpc-status"] == "0"
+
+
+@pytest.mark.parametrize(
+    ("begin", "code"),
+    [
+        (b"\0" + (MAX_MESSAGE_BYTES + 1).to_bytes(4, "big"), "8"),
+        (b"\1\0\0\0\1x", "12"),
+        (b"\0\0\0\0\2\xff\xff", "13"),
+        (b"", "13"),
+    ],
+    ids=["too large", "compressed", "no message of that kind", "none"],
+)
+async def test_what_can_not_be_read_is_refused(client: Client, begin: bytes, code: str) -> None:
+    number = client.begin("echo")
+    client.send(number, begin)
+    await client.wait(lambda: client.status(number))
+    assert client.status(number)["grpc-status"] == code
+
+
+async def test_a_stream_goes_on_until_the_client_has_ended(client: Client) -> None:
+    number = client.begin("count")
+    for _ in range(2):
+        client.send(number, framed(wire.PutRequest(lease=2)), end=False)
+    two = framed(wire.PutRequest(lease=0)) + framed(wire.PutRequest(lease=1))
+    await client.wait(lambda: client.data(number) == 2 * two)
+    assert not client.status(number)
+    client.client.end_stream(number)
+    await client.wait(lambda: client.status(number))
+
+
+async def test_a_client_that_does_not_read_holds_up_its_stream_alone(client: Client) -> None:
+    client.reads = False
+    slow = client.call("count", wire.PutRequest(lease=100_000, value=bytes(30_000)))
+    await client.wait(lambda: client.sent > 60_000)
+    for _ in range(100):
+        await asyncio.sleep(0)
+    stream = client.server._streams[slow]
+    assert len(stream._unsent) < 2 * MUCH_UNSENT
+    client.client.increment_flow_control_window(1 << 20)
+    client.reads = True
+    other = client.call("echo", wire.PutRequest())
+    await client.wait(lambda: client.status(other))
+    client.client.reset_stream(slow)
+    await client.wait(lambda: slow not in client.server._streams)
+
+
+async def test_a_connection_that_breaks_the_protocol_ends() -> None:
+    frames = {
+        "a frame that is too large": b"\xff\xff\xff\0\0\0\0\0\1",
+        "data without a stream": b"\0\0\1\0\0\0\0\0\7x",
+        "a stream of the server": b"\0\0\0\1\4\0\0\0\2",
+        "a block that goes on elsewhere": b"\0\0\0\1\0\0\0\0\1" + b"\0\0\0\x09\4\0\0\0\3",
+        "headers that can't be read": b"\0\0\1\1\4\0\0\0\1\xff",
+        "a window that is too wide": 2 * b"\0\0\4\x08\0\0\0\0\0\x7f\xff\xff\xff",
+        "a ping of another size": b"\0\0\1\6\0\0\0\0\0x",
+        "a block of empty pieces": b"\0\0\0\1\0\0\0\0\1" + b"\0\0\0\x09\0\0\0\0\1",
+        "padding that is longer than the frame": b"\0\0\2\1\x0c\0\0\0\1\5x",
+    }
+    for name, frame in frames.items():
+        client = Client()
+        client.flush()
+        client.server.data_received(frame)
+        assert client.closed, name
+        assert any(isinstance(event, ConnectionTerminated) for event in client.events), name
+
+
+async def test_headers_without_end_are_cut_off(client: Client) -> None:
+    client.flush()
+    client.server.data_received(b"\0\0\0\1\0\0\0\0\1")
+    piece = b"\0\x10\0\x09\0\0\0\0\1" + bytes(0x1000)
+    for _ in range(MAX_HEAD_BYTES // 0x1000 + 1):
+        client.server.data_received(piece)
+    assert client.closed
+
+
+async def test_a_method_ends_with_a_request_that_can_not_be_read(client: Client) -> None:
+    number = client.begin("count")
+    client.flush()
+    call = cast(Any, client.server._streams[number].receiver)
+    task = call._task
+    client.send(number, b"\1\0\0\0\1x", end=False)
+    await client.wait(task.done)
+    assert client.status(number)["grpc-status"] == "12"
+
+
+async def test_what_has_come_of_requests_is_bounded_over_all_connections(client: Client) -> None:
+    client.cluster.memory.most = 160_000
+    begun = b"\0" + (60_000).to_bytes(4, "big") + bytes(50_000)
+    numbers = [client.begin("echo") for _ in range(3)]
+    for number, size in zip(numbers, (len(begun), len(begun), 16_000), strict=True):
+        client.send(number, begun[:size], end=False)
+    assert 0 < len(client.cluster.memory) - 2 * len(begun) < 3 * http2.STREAM_BYTES
+    await client.wait(lambda: client.status(numbers[2]))
+    assert client.status(numbers[2])["grpc-status"] == "8"
+    client.client.reset_stream(numbers[0])
+    client.flush()
+    client.server.connection_lost(None)
+    assert not len(client.cluster.memory)
+
+
+async def test_replies_that_nobody_reads_are_bounded_too(client: Client) -> None:
+    client.reads = False
+    client.call("echo", wire.PutRequest(value=bytes(400_000)))
+    await client.wait(lambda: len(client.cluster.memory) > 700_000)
+    refused = client.call("echo", wire.PutRequest(value=bytes(300_000)))
+    client.cluster.memory.most = 1_000_000
+    await client.wait(lambda: client.status(refused))
+    assert client.status(refused)["grpc-status"] == "8"
+    late(client, WRITE_S + 1)
+    await client.wait(lambda: not client.server._streams)
+    assert not len(client.cluster.memory)
+
+
+def late(client: Client, seconds: float) -> None:
+    """The time goes on, and the connection is looked at."""
+    client.server._look(time.monotonic() + seconds)
+
+
+async def test_a_request_that_does_not_come_is_given_up(client: Client) -> None:
+    client.call("count", wire.PutRequest())
+    watching, begun = client.begin("count"), client.begin("echo")
+    client.flush()
+    late(client, WHOLE_S / 2)
+    assert begun in client.server._streams
+    late(client, WHOLE_S + 1)
+    assert begun not in client.server._streams
+    assert watching in client.server._streams, "it may be silent"
+
+
+async def test_a_silent_client_is_asked_whether_it_is_there(client: Client) -> None:
+    client.begin("count")
+    client.flush()
+    client.server._heard -= LOOK_S
+    client.server.expire()
+    await asyncio.sleep(0)  # the PING is sent
+    client.flush()
+    client.server.expire()
+    assert not client.closed
+    client.server._heard -= LOOK_S
+    client.server.expire()
+    client.server.expire()
+    assert client.closed
+
+
+async def test_windows_cost_no_more_with_many_streams(client: Client) -> None:
+    """One frame may set the first window thousands of times."""
+    for _ in range(100):
+        client.begin("count")
+    client.flush()
+    looked = 0
+
+    def flush_all() -> None:
+        nonlocal looked
+        looked += 1
+
+    client.server._flush_all = flush_all  # type: ignore[method-assign]
+    client.server.data_received(
+        b"\0\x2e\xe0\4\0\0\0\0\0" + 2000 * b"\0\4\0\0\xff\xff" + 100 * b"\0\0\4\x08\0\0\0\0\0\0\0\0\1"
+    )
+    assert looked == 1
+
+
+async def test_after_the_end_nothing_more_is_read(client: Client) -> None:
+    client.flush()
+    client.begin("count")
+    begun = client.client.data_to_send()
+    client.server.close()
+    client.server.data_received(begun)
+    assert not client.server._streams
+
+
+async def test_a_client_that_needs_a_leader_is_told_when_there_is_none(client: Client) -> None:
+    leads, lost = True, asyncio.Event()
+
+    async def answers() -> bool:
+        return leads
+
+    client.cluster.health = cast(Any, SimpleNamespace(answers=answers, lost=lost.wait))
+    watching, other = client.begin("count", hasleader="true"), client.begin("count")
+    called = client.call("echo", wire.PutRequest(), hasleader="true")
+    await client.wait(lambda: client.status(called))
+    assert client.status(called)["grpc-status"] == "0"
+    leads = False
+    lost.set()
+    await client.wait(lambda: client.status(watching))
+    refused = client.call("echo", wire.PutRequest(), hasleader="true"), client.begin("count", hasleader="true")
+    await client.wait(lambda: all(map(client.status, refused)))
+    assert {client.status(one)["grpc-status"] for one in (watching, *refused)} == {"14"}
+    assert not client.status(other)
+
+
+async def test_who_asks_too_often_is_refused_unless_by_management(client: Client) -> None:
+    client.cluster.rates = Rates(1, client.cluster.authorizers.is_known_management, lambda: 0.0)
+    numbers = [client.call("echo", wire.PutRequest(), token=token) for token in ("a", "a", "a", "root")]
+    await client.wait(lambda: all(map(client.status, numbers)))
+    assert [client.status(number)["grpc-status"] for number in numbers] == ["0", "0", "8", "0"]

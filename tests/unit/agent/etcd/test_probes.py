@@ -1,0 +1,102 @@
+"""Probes get in without a token or a certificate, and learn whether there is a leader."""
+
+import asyncio
+import http.client
+import ssl
+from functools import partial
+from pathlib import Path
+from typing import cast
+
+import pytest
+
+from coordd.errors import NoLeaderError
+from coordd_agent.etcd import health
+from coordd_agent.etcd.connection.gateway import JsonGateway
+from coordd_agent.etcd.connection.grpc import Calls
+from coordd_agent.etcd.connection.multiplexer import FirstBytes
+from coordd_agent.etcd.connection.server import METHODS
+from coordd_agent.etcd.probes import Probes
+from coordd_agent.httpserver.cross_origin import Browsers
+from coordd_agent.httpserver.reply import settled
+from coordd_agent.httpserver.request import Incoming
+from coordd_agent.httpserver.server import HttpServer, bind
+from coordd_agent.httpserver.tls import Certificates
+from coordd_agent.settings import HttpSettings, TlsSettings
+from coordd_cli.commands.access.certificates import create_authority, create_certificate
+from tests.support.ports import own_ports
+from tests.unit.agent.etcd.served import Etcd
+
+
+async def test_probes_tell_whether_there_is_a_leader(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(health, "KEPT_S", 0)
+    etcd = Etcd()
+    probes = Probes(etcd.cluster, None)
+
+    async def told(path: str, query: bytes = b"") -> tuple[int, bytes]:
+        reply = await settled(probes.answer(Incoming("GET", path.encode(), query)))
+        return reply.status, cast(bytes, reply.body)
+
+    assert await told("/health") == (200, b'{"health":"true"}')
+    assert await told("/readyz", b"verbose") == (200, b"[+]serving ok\nok\n")
+    etcd.state.fault = NoLeaderError("no majority")
+    assert await told("/health") == (503, b'{"health":"false"}')
+    assert (await told("/readyz"))[0] == 503
+    assert await told("/livez") == (200, b"ok\n"), "another start of the agent would not help"
+    assert (await told("/health", b"serializable=true"))[0] == 200
+    assert (await told("/v3/kv/range"))[0] == 403
+
+
+async def test_a_leader_that_is_lost_for_some_time_ends_the_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(health, "KEPT_S", 0)
+    etcd = Etcd()
+    waiting = [asyncio.ensure_future(etcd.cluster.health.lost()) for _ in range(2)]
+    done, _ = await asyncio.wait(waiting, timeout=0.05)
+    assert not done
+    waiting[0].cancel()
+    etcd.state.fault = NoLeaderError("no majority")
+    await asyncio.wait_for(waiting[1], 60)
+
+
+async def test_who_begins_to_wait_when_the_last_other_gives_up_is_told_too(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(health, "KEPT_S", 0)
+    etcd = Etcd()
+    first = asyncio.ensure_future(etcd.cluster.health.lost())
+    await asyncio.sleep(0.01)
+    first.cancel()
+    second = asyncio.ensure_future(etcd.cluster.health.lost())
+    etcd.state.fault = NoLeaderError("no majority")
+    await asyncio.wait_for(second, 60)
+
+
+async def test_only_probes_get_in_without_the_certificate_that_clients_need(tmp_path: Path) -> None:
+    authority = create_authority(tmp_path, "ours", 1)
+    shown = create_certificate(authority, tmp_path, "h1", 1, ["localhost", "etcd.example.com"], [], client=False)
+    own = create_certificate(authority, tmp_path, "ann", 1, [], [], client=True)
+    files = TlsSettings(cert_file=shown.certificate, key_file=shown.key, client_ca_file=authority.certificate)
+    certificates = Certificates(files, ("h2", "http/1.1"), let_all_in=True)
+    etcd = Etcd()
+    browsers = Browsers((), lambda: certificates.names)
+    answers = Probes(etcd.cluster, JsonGateway(etcd.cluster, {one.path: one for one in METHODS}, browsers))
+    speaks = partial(FirstBytes, Calls(etcd.cluster, {}, answers), Probes(etcd.cluster, None))
+    (port,) = own_ports(1)
+
+    def ask(method: str, path: str, host: str = "localhost", *, certified: bool = True) -> int:
+        context = ssl.create_default_context(cafile=str(authority.certificate))
+        if certified:
+            context.load_cert_chain(own.certificate, own.key)
+        connection = http.client.HTTPSConnection("localhost", port, context=context, timeout=60)
+        try:
+            connection.request(method, path, b'{"key": "YQ=="}' if method == "POST" else None, {"Host": host})
+            return connection.getresponse().status
+        finally:
+            connection.close()
+
+    listener = bind(f"127.0.0.1:{port}")
+    async with HttpServer(answers, HttpSettings(), listener, certificates.context, speaks=speaks):
+        assert await asyncio.to_thread(ask, "GET", "/health", certified=False) == 200
+        assert await asyncio.to_thread(ask, "POST", "/v3/kv/range", certified=False) == 403
+        assert await asyncio.to_thread(ask, "POST", "/v3/kv/range") == 200
+        assert await asyncio.to_thread(ask, "POST", "/v3/kv/range", "etcd.example.com") == 200, (
+            "as its certificate says"
+        )
+        assert await asyncio.to_thread(ask, "POST", "/v3/kv/range", "evil.example.com") == 403

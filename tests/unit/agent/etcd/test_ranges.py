@@ -1,0 +1,79 @@
+"""Ranges of random keys hold what etcd's would, in its order: that of their bytes."""
+
+import random
+
+import pytest
+
+from coordd.messages.command import RaiseFeatureLevel
+from coordd.messages.keyspace import (
+    Deleted,
+    DeleteRange,
+    KvChange,
+    KvEvents,
+    KvOutcome,
+    KvRead,
+    ListKvEvents,
+    Put,
+    Range,
+    ReadRange,
+    SetHistory,
+)
+from coordd_agent.etcd.keys import ALL, bytes_of, key_of, range_of, rest_of
+from tests.unit.state.world import World
+
+PARTS = [b"\0", b"\1", b"a", b"b", b"/", b"\x7f", b"\x80", b"\xbf", b"\xc2", b"\xc3", b"\xf4", b"\xf8", b"\xff"]
+PARTS += [text.encode() for text in "\x80¿Àé\ud7ff\ue000\U0010fe41\U0010ffff"]
+
+
+def within(keys: set[bytes], key: bytes, end: bytes) -> list[bytes]:
+    return sorted(one for one in keys if (one == key if not end else one >= key and (end == ALL or one < end)))
+
+
+def draw(chance: random.Random) -> bytes:
+    return b"".join(chance.choices(PARTS, k=chance.randint(1, 4)))
+
+
+def draw_range(chance: random.Random) -> tuple[bytes, bytes]:
+    key = ALL if chance.random() < 0.1 else draw(chance)
+    kept = key.rstrip(b"\xff")
+    prefix_end = kept[:-1] + bytes((kept[-1] + 1,)) if kept else ALL
+    return key, chance.choice([b"", ALL, key + b"\0", prefix_end, draw(chance), draw(chance), draw(chance)])
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_ranges_are_those_of_bytes(seed: int) -> None:
+    chance, world, keys = random.Random(seed), World(), set[bytes]()
+    world.done(RaiseFeatureLevel(world.term, 7))
+    world.done(SetHistory())
+    for _ in range(300):
+        key, end = draw_range(chance)
+        asked, before = range_of(key, end), within(keys, key, end)
+        match chance.randrange(8):
+            case 0:
+                outcome = world.run(KvChange(DeleteRange(*asked, previous=True)))
+                assert isinstance(outcome, KvOutcome)
+                assert isinstance(outcome.result, Deleted)
+                assert [bytes_of(pair.key) for pair in outcome.result.previous] == before
+                keys.difference_update(before)
+            case 1 | 2 | 3:
+                keys.add(key)
+                world.run(KvChange(Put(key_of(key), b"")))
+            case 4:
+                events = world.get(KvEvents, ListKvEvents(*asked))
+                changed = {bytes_of(event.pair.key) for event in events.events}
+                assert set(before) <= changed == set(within(changed, key, end))
+            case 5 if len(before) > 1 and asked[1] is not None:
+                place, descending = chance.randrange(len(before)), chance.random() < 0.5
+                rest = rest_of(asked[0], asked[1], key_of(before[place]), descending=descending)
+                value = world.get(KvOutcome, KvRead(ReadRange(*rest)))
+                assert isinstance(value.result, Range)
+                wanted = before[: place + 1] if descending else before[place:]
+                assert [bytes_of(pair.key) for pair in value.result.pairs] == wanted
+            case _:
+                limit, descending = chance.choice([0, 0, 1, 3]), chance.random() < 0.3
+                value = world.get(KvOutcome, KvRead(ReadRange(*asked, limit=limit, descending=descending)))
+                assert isinstance(value.result, Range)
+                shown = before[::-1] if descending else before
+                assert [bytes_of(pair.key) for pair in value.result.pairs] == shown[: limit or None]
+                assert value.result.count == len(before)
+    world.close()

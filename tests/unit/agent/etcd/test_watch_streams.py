@@ -1,0 +1,304 @@
+"""Several watches on one stream: fragments and progress requests."""
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import aclosing, asynccontextmanager
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from coordd.client.routing import INDEXES
+from coordd.errors import CompactedError, NoLeaderError
+from coordd.messages.client import Body, Read, ReadResult, ReplyBody
+from coordd.messages.keyspace import BEHIND_ALL, KvEvents, ListKvEvents
+from coordd_agent.etcd import watch
+from coordd_agent.etcd.caller import Caller
+from coordd_agent.etcd.connection import wire
+from tests.unit.agent.etcd.served import Etcd
+from tests.unit.agent.etcd.test_grpc import Client, framed
+from tests.unit.agent.fakes import eventually
+
+(METHOD,) = watch.METHODS
+ALL_WATCHES = -1
+
+Forward = Callable[[Body], Awaitable[ReplyBody]]
+
+
+class Stream:
+    """The client side of a watch stream. It reads only on demand."""
+
+    def __init__(self, etcd: Etcd) -> None:
+        self._requests: asyncio.Queue[Any] = asyncio.Queue()
+        self.responses = METHOD.run(Caller(etcd.cluster, ""), self._send())
+
+    async def _send(self) -> AsyncIterator[Any]:
+        while True:
+            yield await self._requests.get()
+
+    def request_create(self, key: bytes, **fields: Any) -> None:
+        self._requests.put_nowait(wire.WatchRequest(create_request={"key": key, **fields}))
+
+    async def create(self, key: bytes, **fields: Any) -> int:
+        self.request_create(key, **fields)
+        response = await self.read()
+        assert response.created
+        assert not response.canceled
+        return int(response.watch_id)
+
+    def cancel(self, number: int) -> None:
+        self._requests.put_nowait(wire.WatchRequest(cancel_request={"watch_id": number}))
+
+    def request_progress(self) -> None:
+        self._requests.put_nowait(wire.WatchRequest(progress_request={}))
+
+    async def read(self) -> Any:
+        response = await asyncio.wait_for(anext(self.responses), 60)
+        return wire.WatchResponse.FromString(response.SerializeToString())
+
+    async def read_until_progress(self) -> tuple[list[int], int]:
+        """Return the revisions of the events before the next progress response, and its revision."""
+        revisions: list[int] = []
+        while (response := await self.read()).watch_id != ALL_WATCHES:
+            revisions += [event.kv.mod_revision for event in response.events]
+        return revisions, response.header.revision
+
+
+@asynccontextmanager
+async def open_stream(etcd: Etcd) -> AsyncIterator[Stream]:
+    stream = Stream(etcd)
+    async with aclosing(stream.responses):
+        yield stream
+
+
+async def put(etcd: Etcd, key: bytes, value: bytes = b"") -> int:
+    return int((await etcd.call("Put", key=key, value=value)).header.revision)
+
+
+async def settle() -> None:
+    """Let all tasks run until they block. No I/O or timer is involved."""
+    for _ in range(100):
+        await asyncio.sleep(0)
+
+
+def intercept_reads(etcd: Etcd, handle: Callable[[Read, Forward], Awaitable[ReplyBody]]) -> None:
+    """Pass each read of the cluster through `handle`."""
+    original = etcd.state._reply
+
+    async def reply(body: Body, token: str) -> ReplyBody:
+        if isinstance(body, Read):
+            return await handle(body, lambda forwarded: original(forwarded, token))
+        return await original(body, token)
+
+    etcd.state._reply = reply  # type: ignore[method-assign]
+
+
+def is_progress_check(read: Read, key: str) -> bool:
+    """Return whether this read checks that an idle watch of `key` misses nothing."""
+    query = read.query
+    return isinstance(query, ListKvEvents) and query.key == key and query.revision != BEHIND_ALL and not read.wait_ms
+
+
+async def test_no_response_gets_between_fragments(etcd: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(watch, "FRAGMENT_BYTES", 100)
+    for number in range(12):
+        await put(etcd, b"big/%d" % number, bytes(100))
+    async with open_stream(etcd) as stream:
+        big = await stream.create(b"big/", range_end=b"big0", fragment=True, prev_kv=True)
+        small = await stream.create(b"small")
+        await etcd.call("DeleteRange", key=b"big/", range_end=b"big0")
+        await settle()
+        await put(etcd, b"small")
+        await settle()
+        responses = [await stream.read() for _ in range(13)]
+    expected = [(big, True)] * 11 + [(big, False), (small, False)]
+    assert [(response.watch_id, response.fragment) for response in responses] == expected
+
+
+async def test_cancel_does_not_cut_off_fragments(etcd: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(watch, "FRAGMENT_BYTES", 100)
+    for number in range(12):
+        await put(etcd, b"big/%d" % number, bytes(100))
+    async with open_stream(etcd) as stream:
+        big = await stream.create(b"big/", range_end=b"big0", fragment=True, prev_kv=True)
+        await etcd.call("DeleteRange", key=b"big/", range_end=b"big0")
+        await settle()
+        stream.cancel(big)
+        await settle()
+        fragments = []
+        while not (response := await stream.read()).canceled:
+            fragments.append(response.fragment)
+    assert fragments == [True] * 11 + [False]
+
+
+async def test_progress_separates_earlier_from_later_events(etcd: Etcd) -> None:
+    """Both keys are written whenever the agent has checked the quiet watch."""
+    written: list[int] = []
+
+    async def write_after_check(read: Read, forward: Forward) -> ReplyBody:
+        reply = await forward(read)
+        if is_progress_check(read, "quiet"):
+            written.extend([await put(etcd, b"other"), await put(etcd, b"busy")][1:])
+            await settle()
+        return reply
+
+    async with open_stream(etcd) as stream:
+        await stream.create(b"busy")
+        await stream.create(b"quiet")
+        requested_at = await put(etcd, b"other")
+        intercept_reads(etcd, write_after_check)
+        stream.request_progress()
+        before, progress = await stream.read_until_progress()
+        assert before
+        assert progress >= requested_at
+        assert before == [revision for revision in written if revision <= progress]
+        assert [event.kv.mod_revision for event in (await stream.read()).events] == written[len(before) :]
+
+
+async def test_progress_waits_for_a_watch_that_catches_up(etcd: Etcd) -> None:
+    written = [await put(etcd, b"key", bytes(1_000_000)) for _ in range(8)]
+    async with open_stream(etcd) as stream:
+        await stream.create(b"key", start_revision=written[0])
+        stream.request_progress()
+        assert await stream.read_until_progress() == (written, written[-1])
+
+
+async def test_each_progress_request_is_answered(etcd: Etcd) -> None:
+    revision = await put(etcd, b"other")
+    async with open_stream(etcd) as stream:
+        stream.request_progress()
+        assert await stream.read_until_progress() == ([], revision)
+        await stream.create(b"key")
+        for _ in range(3):
+            stream.request_progress()
+        assert [await stream.read_until_progress() for _ in range(3)] == [([], revision)] * 3
+
+
+async def test_stream_survives_a_progress_request_while_no_server_answers(etcd: Etcd) -> None:
+    async with open_stream(etcd) as stream:
+        await stream.create(b"key")
+        unwanted = await stream.create(b"unwanted")
+        await settle()
+        etcd.state.fault, sent = NoLeaderError("no leader"), len(etcd.state.bodies)
+        stream.request_progress()
+        await eventually(lambda: len(etcd.state.bodies) > sent)
+        stream.cancel(unwanted)
+        assert (await stream.read()).canceled
+        etcd.state.fault = None
+        revision = await put(etcd, b"key")
+        before, progress = await stream.read_until_progress()
+        assert before == [revision][: progress >= revision]
+        assert before or (await stream.read()).events[0].kv.mod_revision == revision
+
+
+@pytest.mark.parametrize("watches", [0, 1])
+async def test_progress_request_is_answered_without_a_leader(etcd: Etcd, watches: int) -> None:
+    async def only_stale(read: Read, forward: Forward) -> ReplyBody:
+        if read.consistency != "stale":
+            raise NoLeaderError("no leader")
+        return await forward(read)
+
+    async with open_stream(etcd) as stream:
+        for _ in range(watches):
+            await stream.create(b"key")
+        revision = await put(etcd, b"other")
+        intercept_reads(etcd, only_stale)
+        stream.request_progress()
+        assert await stream.read_until_progress() == ([], revision)
+
+
+async def test_compacted_watch_is_closed_before_progress_and_alone(etcd: Etcd) -> None:
+    checked = asyncio.Event()
+
+    async def compacted(read: Read, forward: Forward) -> ReplyBody:
+        if isinstance(read.query, ListKvEvents) and read.query.key == "old" and read.query.revision != BEHIND_ALL:
+            if not read.wait_ms:
+                checked.set()
+            await checked.wait()
+            await asyncio.sleep(0.05 if read.wait_ms else 0)
+            raise CompactedError("compacted", "5")
+        return await forward(read)
+
+    intercept_reads(etcd, compacted)
+    async with open_stream(etcd) as stream:
+        old = await stream.create(b"old", start_revision=1)
+        await stream.create(b"key")
+        revision = await put(etcd, b"other")
+        stream.request_progress()
+        response = await stream.read()
+        assert (response.watch_id, response.compact_revision) == (old, 5)
+        assert await stream.read_until_progress() == ([], revision)
+
+
+async def test_watch_from_a_future_revision_gets_no_progress(etcd: Etcd) -> None:
+    """A client that resumed after the progress revision would get events from before its start."""
+    etcd.cluster.progress_s = 0.001
+    revision = await put(etcd, b"other")
+    async with open_stream(etcd) as stream:
+        await stream.create(b"later", start_revision=revision + 100, progress_notify=True)
+        present = await stream.create(b"key")
+        sent = len(etcd.state.bodies)
+        await eventually(lambda: len(etcd.state.bodies) > sent + 5)
+        stream.request_progress()
+        response = await stream.read()
+        assert (response.watch_id, response.header.revision) == (present, revision)
+
+
+async def test_watches_of_different_groups_get_their_own_progress(etcd: Etcd) -> None:
+    async def from_group(read: Read, forward: Forward) -> ReplyBody:
+        if not isinstance(read.query, ListKvEvents) or read.query.key != "grouped":
+            return await forward(read)
+        if read.wait_ms:
+            await asyncio.Event().wait()
+        return ReadResult(INDEXES + 2, KvEvents((), 2, cluster="group"))
+
+    intercept_reads(etcd, from_group)
+    revision = await put(etcd, b"other")
+    async with open_stream(etcd) as stream:
+        expected = {await stream.create(b"key"): revision, await stream.create(b"grouped"): 2}
+        stream.request_progress()
+        responses = [await stream.read(), await stream.read()]
+    assert {response.watch_id: response.header.revision for response in responses} == expected
+
+
+async def test_progress_does_not_wait_for_an_idle_watch_with_a_long_history(etcd: Etcd) -> None:
+    """A server searches only a part of the history for each page, so a page may be empty."""
+
+    async def one_revision_per_page(read: Read, forward: Forward) -> ReplyBody:
+        reply = await forward(read)
+        assert isinstance(reply, ReadResult)
+        if is_progress_check(read, "key") and isinstance(read.query, ListKvEvents):
+            assert isinstance(reply.value, KvEvents)
+            if (end := read.query.revision + 1) < reply.value.revision:
+                return replace(reply, value=replace(reply.value, revision=end, place=1, more=True))
+        return reply
+
+    async with open_stream(etcd) as stream:
+        await stream.create(b"key")
+        await settle()
+        revision = [await put(etcd, b"other") for _ in range(5)][-1]
+        intercept_reads(etcd, one_revision_per_page)
+        stream.request_progress()
+        assert await stream.read_until_progress() == ([], revision)
+
+
+async def test_watch_above_the_limit_is_refused_and_counted(etcd: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:
+    recorded: list[str] = []
+    monkeypatch.setattr(watch, "MOST_WATCHES", 1)
+    monkeypatch.setattr(watch, "record_refusal", lambda limit, reason: recorded.append(limit))
+    async with open_stream(etcd) as stream:
+        await stream.create(b"key")
+        stream.request_create(b"key")
+        assert "more than 1 watches" in (await stream.read()).cancel_reason
+    assert recorded == ["watches_per_stream"]
+
+
+async def test_stream_without_memory_for_a_response_ends_with_a_retryable_code() -> None:
+    client = Client()
+    number = client.begin("count")
+    client.send(number, framed(wire.PutRequest(lease=1)), end=False)
+    await client.wait(lambda: client.data(number))
+    client.send(number, framed(wire.PutRequest(lease=1, value=bytes(100_000))), end=False)
+    client.cluster.memory.most = 100_000
+    await client.wait(lambda: client.status(number))
+    assert client.status(number)["grpc-status"] == "14"

@@ -1,0 +1,148 @@
+"""Web pages, and input that no client would send: a clear status, and nothing lost."""
+
+import re
+
+import pytest
+
+from coordd.messages.command import KvPut
+from coordd_agent.consul.routes import ENDPOINTS
+from coordd_agent.dns.names import names_of_node
+from coordd_agent.httpserver.cross_origin import Browsers
+from tests.unit.agent.consul.served import Served
+
+NAMES = ("agent.example.com", "*.consul")
+ID = "11111111-2222-3333-4444-555555555555"
+
+
+@pytest.mark.parametrize(
+    ("host", "known"),
+    [
+        ("", True),
+        ("127.0.0.1:8500", True),
+        ("[::1]:8500", True),
+        ("10.0.0.1", True),
+        ("localhost:8500", True),
+        ("consul:8500", True),
+        ("Agent.Example.com:8500", True),
+        ("consul.service.consul:8500", True),
+        ("evil.example.com", False),
+        ("example.com:8500", False),
+        ("127.0.0.1.evil.example", False),
+        ("notconsul.evil.consul.example:8500", False),
+    ],
+)
+def test_only_names_of_this_agent_are_answered(host: str, known: bool) -> None:
+    assert (Browsers(NAMES).fault({"host": host} if host else {}) == "") is known
+
+
+@pytest.mark.parametrize(
+    ("host", "known"),
+    [
+        ("h1.node.consul:8500", True),
+        ("H1.Node.DC1.consul.:8500", True),
+        ("h1.node.dc1.dc.coord", True),
+        (f"{ID}.node.consul", True),
+        ("0a000001.addr.dc1.consul", True),
+        ("evil.service.consul:8500", False),
+        ("consul.service.consul", False),
+        ("h1.service.consul", False),
+        ("h1.query.consul", False),
+        ("h2.node.consul", False),
+        ("evil.h1.node.consul", False),
+        ("h1.node.dc2.consul", False),
+        ("0a000002.addr.consul", False),
+        ("consul.", True),
+    ],
+)
+def test_of_the_clusters_names_only_the_nodes_own_are_answered(host: str, known: bool) -> None:
+    own = names_of_node("h1", ID, "10.0.0.1", ("consul", "coord"), "dc1")
+    assert (Browsers(own).fault({"host": host}) == "") is known
+
+
+@pytest.mark.parametrize(
+    ("origin", "answered"),
+    [
+        ("http://127.0.0.1:8500", True),
+        ("http://evil.example", False),
+        ("http://127.0.0.1:9000", False),
+        ("null", False),
+    ],
+)
+def test_pages_of_others_are_not_answered(origin: str, answered: bool) -> None:
+    assert (Browsers(NAMES).fault({"host": "127.0.0.1:8500", "origin": origin}) == "") is answered
+
+
+async def test_no_page_of_a_browser_gets_an_answer(served: Served) -> None:
+    got = await served.ask("PUT", "/v1/kv/a", b"1", {"Origin": "http://evil.example"})
+    assert got.status == 403
+    assert (await served.get("/v1/kv/a", Host="rebound.example")).status == 403
+    assert (await served.get("/v1/kv/a")).status == 404
+    for method in ("GET", "OPTIONS"):
+        got = await served.ask(method, "/v1/kv/a", headers={"Origin": "http://127.0.0.1:8500"})
+        assert not [name for name in got.headers if name.startswith("access-control")]
+
+
+async def test_a_value_is_no_page(served: Served) -> None:
+    served.cluster.world.done(KvPut("a", b"<script>alert(1)</script>"))
+    got = await served.get("/v1/kv/a?raw")
+    assert got.headers["content-type"].startswith("text/plain")
+    assert got.headers["x-content-type-options"] == "nosniff"
+    assert got.headers["content-security-policy"] == "sandbox"
+
+
+BODIES = {
+    "deep lists": b"[" * 50_000 + b"]" * 50_000,
+    "deep maps": b'{"a":' * 50_000 + b"1" + b"}" * 50_000,
+    "huge number": b'{"TTL": ' + b"9" * 10_000 + b"}",
+    "huge exponent": b'[{"KV": {"Verb": "set", "Key": "a", "Flags": 1e999999999}}]',
+    "negative": b'{"LockDelay": -99999999999999999999999999}',
+    "no UTF-8": b'{"Name": "\xff\xfe", "Node": "\xc3\x28"}',
+    "NUL": b'{"Name": "a\x00b"}',
+    "surrogate": b'{"Name": "\\ud800", "Node": "\\udfff"}',
+    "nothing": b"",
+    "null": b"null",
+    "text": b'"text"',
+    "many": b"[" + b"{}," * 10_000 + b"{}]",
+    "cut off": b'{"Name": "a',
+    "unknown": b'{"Nonsense": 1, "name": {"a": []}}',
+}
+
+
+PARAMETERS = {
+    "huge index": "index=" + "9" * 400,
+    "huge wait": "wait=" + "9" * 400 + "h",
+    "huge numbers": f"flags={'9' * 400}&cas={'9' * 400}&limit=1e99",
+    "NUL": "near=%00&acquire=%00&tag=%00&node=%00",
+    "no UTF-8": "dc=%ff%fe&near=%ff&filter=%ff",
+    "deep filter": "filter=" + "(" * 5_000,
+    "many": "&".join(["a=b"] * 300),
+    "long": "tag=" + "x" * 5_000,
+    "broken": "%=%zz&&=&node-meta=:::",
+}
+
+
+NOT_TRIED = ("/v1/agent/leave", "/v1/snapshot", "/v1/agent/monitor", "/v1/agent/metrics/stream")
+
+
+@pytest.mark.parametrize(
+    ("parameters", "body"),
+    [*(("", one) for one in BODIES.values()), *((one, None) for one in PARAMETERS.values())],
+    ids=[*BODIES, *PARAMETERS],
+)
+async def test_nothing_odd_breaks_an_endpoint(
+    served: Served, parameters: str, body: bytes | None, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Without a `body`, endpoints that only read are asked."""
+    for endpoint in ENDPOINTS:
+        if endpoint.method in (("GET",) if body is None else ("PUT", "POST")) and endpoint.path not in NOT_TRIED:
+            path = re.sub(r"\{.*?\}", "x", endpoint.path)
+            got = await served.ask(endpoint.method, f"{path}?{parameters}", body or b"")
+            assert 200 <= got.status < 600, (path, got)
+            assert b"internal error" not in got.body, (path, caplog.text[-3000:])
+
+
+async def test_what_consul_has_and_coordd_has_not_is_said() -> None:
+    got = await Served().get("/v1/connect/ca/roots")
+    assert got.status == 404
+    assert "service mesh" in got.text
+    assert (await Served().get("/v1/nonsense")).text == ""

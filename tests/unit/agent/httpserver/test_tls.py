@@ -1,0 +1,264 @@
+"""HTTPS with certificates that coordctl has made."""
+
+import asyncio
+import socket
+import ssl
+import time
+from pathlib import Path
+
+import pytest
+import uvloop
+
+from coordd.errors import ConfigError
+from coordd_agent.httpserver import server as server_module
+from coordd_agent.httpserver import tls as tls_module
+from coordd_agent.httpserver.server import HttpServer, bind
+from coordd_agent.httpserver.tls import Certificates, warning
+from coordd_agent.settings import HttpSettings, TlsSettings
+from coordd_cli.commands.access.certificates import Written, create_authority, create_certificate
+from tests.support.certificates import sign_itself
+from tests.support.ports import own_ports
+from tests.unit.agent.consul.served import Served
+from tests.unit.agent.fakes import eventually
+
+
+def made(folder: Path, authority: Written, name: str, *, client: bool = False) -> Written:
+    return create_certificate(authority, folder, name, 1, [] if client else ["localhost"], [], client=client)
+
+
+def made_with_rsa(folder: Path) -> Written:
+    written = Written(folder / "rsa.pem", folder / "rsa-key.pem")
+    sign_itself(written.certificate, written.key, "rsa", "localhost", with_rsa=True)
+    return written
+
+
+def settings(shown: Written, client_ca: Path | None = None) -> TlsSettings:
+    return TlsSettings(address="127.0.0.1:0", cert_file=shown.certificate, key_file=shown.key, client_ca_file=client_ca)
+
+
+async def ask(port: int, trusted: Path, own: Written | None = None) -> tuple[str, str]:
+    """Status line, and the common name of the server's certificate."""
+    context = ssl.create_default_context(cafile=str(trusted))
+    if own is not None:
+        context.load_cert_chain(own.certificate, own.key)
+    reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=context, server_hostname="localhost")
+    try:
+        writer.write(b"GET /v1/status/leader HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
+        line = (await reader.readline()).decode().strip()
+        subject = writer.get_extra_info("peercert")["subject"]
+        return line, subject[0][0][1]
+    finally:
+        writer.transport.abort()
+
+
+async def gets_in(port: int, trusted: Path, own: Written | None) -> bool:
+    """With TLS 1.3 a client is told after its handshake that it was refused."""
+    try:
+        line, _ = await ask(port, trusted, own)
+    except (ssl.SSLError, ConnectionError):
+        return False
+    return bool(line)
+
+
+async def test_only_the_authoritys_certificates_are_taken_and_new_ones_shown_after_a_reload(tmp_path: Path) -> None:
+    (tmp_path / "other").mkdir()
+    authority, other = create_authority(tmp_path, "ours", 1), create_authority(tmp_path / "other", "theirs", 1)
+    server, ann = made(tmp_path, authority, "h1"), made(tmp_path, authority, "ann", client=True)
+    eve = made(tmp_path / "other", other, "eve", client=True)
+    shown = settings(server, authority.certificate)
+    certificates = Certificates(shown)
+    port = own_ports(1)[0]
+    async with HttpServer(Served().application, HttpSettings(), bind(f"127.0.0.1:{port}"), certificates.context):
+        assert await ask(port, authority.certificate, ann) == ("HTTP/1.1 200 OK", "h1")
+        with pytest.raises(ssl.SSLCertVerificationError):
+            await ask(port, other.certificate, ann)
+        for stranger in (None, eve, server):
+            assert not await gets_in(port, authority.certificate, stranger)
+
+        renewed = made(tmp_path, authority, "h1-renewed")
+        renewed.certificate.replace(server.certificate)
+        with pytest.raises(ConfigError, match="can't be used"):
+            certificates.reload()  # the key is still the old one
+        assert (await ask(port, authority.certificate, ann))[1] == "h1"
+        renewed.key.replace(server.key)
+        certificates.reload()
+        assert (await ask(port, authority.certificate, ann))[1] == "h1-renewed"
+
+
+def test_the_file_that_cant_be_used_is_named(tmp_path: Path) -> None:
+    authority = create_authority(tmp_path, "ours", 1)
+    server = made(tmp_path, authority, "h1")
+    shown = settings(server, authority.certificate)
+    server.key.rename(tmp_path / "aside")
+    with pytest.raises(ConfigError, match=rf"^http\.tls\.key_file {server.key} can't be used: No such file"):
+        Certificates(shown)
+    (tmp_path / "aside").rename(server.key)
+    authority.certificate.write_text("nothing")
+    with pytest.raises(ConfigError, match=rf"^http\.tls\.client_ca_file {authority.certificate} can't be used"):
+        Certificates(shown)
+
+
+@pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
+def test_after_a_reload_clients_of_another_authority_get_in_no_more(tmp_path: Path, version: ssl.TLSVersion) -> None:
+    """On both loops; also who would resume an earlier session."""
+    (tmp_path / "new").mkdir()
+    old, new = create_authority(tmp_path, "old", 1), create_authority(tmp_path / "new", "new", 1)
+    server = made(tmp_path, old, "h1")
+    ann, bob = made(tmp_path, old, "ann", client=True), made(tmp_path / "new", new, "bob", client=True)
+    clients = {}
+    for client in (ann, bob):
+        clients[client] = ssl.create_default_context(cafile=str(old.certificate))
+        clients[client].load_cert_chain(client.certificate, client.key)
+        clients[client].maximum_version = version
+
+    def status(
+        port: int, client: Written, session: ssl.SSLSession | None = None
+    ) -> tuple[bytes, ssl.SSLSession | None]:
+        try:
+            with (
+                socket.create_connection(("127.0.0.1", port), timeout=60) as plain,
+                clients[client].wrap_socket(plain, server_hostname="localhost", session=session) as secure,
+            ):
+                secure.sendall(b"GET /v1/status/leader HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
+                return secure.recv(12), secure.session
+        except (ssl.SSLError, ConnectionError):
+            return b"", None
+
+    async def play() -> None:
+        certificates = Certificates(settings(server, old.certificate))
+        port = own_ports(1)[0]
+        async with HttpServer(Served().application, HttpSettings(), bind(f"127.0.0.1:{port}"), certificates.context):
+            answer, session = await asyncio.to_thread(status, port, ann)
+            assert answer == b"HTTP/1.1 200"
+            assert (await asyncio.to_thread(status, port, bob))[0] == b""
+            certificates.reload(settings(server, new.certificate))
+            assert (await asyncio.to_thread(status, port, ann))[0] == b""
+            assert (await asyncio.to_thread(status, port, ann, session))[0] == b""
+            assert (await asyncio.to_thread(status, port, bob))[0] == b"HTTP/1.1 200"
+
+    for loop in (asyncio.new_event_loop, uvloop.new_event_loop):
+        with asyncio.Runner(loop_factory=loop) as runner:
+            runner.run(play())
+
+
+async def test_after_a_reload_a_certificate_with_another_kind_of_key_is_shown(tmp_path: Path) -> None:
+    authority = create_authority(tmp_path, "ours", 1)
+    first = made(tmp_path, authority, "h1")
+    rsa = made_with_rsa(tmp_path)
+    certificates = Certificates(settings(first))
+    port = own_ports(1)[0]
+    async with HttpServer(Served().application, HttpSettings(), bind(f"127.0.0.1:{port}"), certificates.context):
+        assert (await ask(port, authority.certificate))[1] == "h1"
+        certificates.reload(settings(rsa))
+        assert (await ask(port, rsa.certificate))[1] == "rsa"
+        certificates.reload(settings(first))
+        assert (await ask(port, authority.certificate))[1] == "h1"
+
+
+@pytest.mark.parametrize("more", [0, 2])
+async def test_who_says_nothing_has_a_place_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, more: int) -> None:
+    """`more`: connections beyond the limit that may show a management token."""
+    monkeypatch.setattr(server_module, "FOR_MANAGEMENT", more)
+    monkeypatch.setattr(server_module, "LOOK_S", 0.01)
+    monkeypatch.setattr(server_module, "SHOW_S", 600.0)
+    monkeypatch.setattr(server_module, "HANDSHAKE_S", 600.0)
+    authority = create_authority(tmp_path, "ours", 1)
+    certificates = Certificates(settings(made(tmp_path, authority, "h1")))
+    port = own_ports(1)[0]
+    async with HttpServer(
+        Served().application, HttpSettings(connections=16), bind(f"127.0.0.1:{port}"), certificates.context
+    ) as server:
+        silent = [await asyncio.open_connection("127.0.0.1", port) for _ in range(16 + more)]
+        await eventually(lambda: len(server) == 16 + more)
+        reader, last = await asyncio.open_connection("127.0.0.1", port)
+        assert await reader.read() == b""
+        assert len(server) <= 16 + more
+        for connection in server._connections:
+            assert connection.deadline <= time.monotonic() + 600
+            connection.deadline = 0.0
+        for reader, _ in silent:
+            assert await reader.read() == b"", "the time for a handshake is over"
+        await eventually(lambda: not len(server))
+        assert (await ask(port, authority.certificate))[0] == "HTTP/1.1 200 OK"
+        for writer in (last, *(writer for _, writer in silent)):
+            writer.close()
+
+
+def test_a_certificate_that_expires_soon_is_told_of(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    authority = create_authority(tmp_path, "ours", 400)
+
+    def shown(name: str, days: int, client_ca: Path | None = None) -> TlsSettings:
+        return settings(create_certificate(authority, tmp_path, name, days, ["localhost"], [], client=False), client_ca)
+
+    certificates = Certificates(shown("long", 31))
+    assert not caplog.messages
+    assert certificates.expires_at is not None
+    assert abs(certificates.expires_at - time.time() - 31 * 86_400) < 600
+    certificates.reload(shown("short", 30))
+    assert [line for line in caplog.messages if "expires in 29 days" in line]
+    caplog.clear()
+    (tmp_path / "old").mkdir()
+    old = create_authority(tmp_path / "old", "old", 2)
+    certificates.reload(shown("other", 300, old.certificate))
+    assert [line for line in caplog.messages if "expires in" in line], "no client would get in"
+    caplog.clear()
+    both = tmp_path / "both.pem"
+    both.write_bytes(old.certificate.read_bytes() + authority.certificate.read_bytes())
+    certificates.reload(shown("last", 300, both))
+    assert not caplog.messages, "an authority among others may go"
+
+
+@pytest.mark.parametrize(
+    ("days", "text"),
+    [
+        (None, ""),
+        (30.1, ""),
+        (29.9, "in 29 days"),
+        (2, "in 2 days"),
+        (1.5, "in 36 hours"),
+        (0, "expired"),
+        (-9, "expired"),
+    ],
+)
+def test_a_warning_says_how_much_time_is_left(days: float | None, text: str) -> None:
+    found = warning(None if days is None else 1e9 + days * 86_400, now=1e9)
+    assert text in found
+    assert bool(text) == bool(found)
+
+
+async def test_the_log_is_reminded(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tls_module, "REMIND_S", 0.01)
+    certificates = Certificates(settings(made(tmp_path, create_authority(tmp_path, "ours", 1), "h1")))
+    reminder = asyncio.create_task(certificates.remind())
+    await eventually(lambda: len(caplog.messages) > 2)
+    reminder.cancel()
+
+
+async def test_the_page_tells_of_it(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert (await served.get("/ui/notices.json")).json == []
+    for left_ms, notice in ((40 * 86_400_000, []), (0, ["a certificate of this agent's HTTPS has expired"])):
+        monkeypatch.setattr(served.agent, "figures", lambda left_ms=left_ms: {"certificate_expires_ms": left_ms})
+        assert (await served.get("/ui/notices.json")).json == notice
+
+
+def test_what_is_missing_or_there_already_is_named(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="coordctl tls cert create"):
+        Certificates(TlsSettings(address="127.0.0.1:0"))
+    with pytest.raises(ConfigError, match="`coordctl tls ca create` comes first"):
+        made(tmp_path, Written(tmp_path / "ca.pem", tmp_path / "ca-key.pem"), "h1")
+    authority = create_authority(tmp_path, "ours", 1)
+    assert authority.key.stat().st_mode & 0o777 == 0o600
+    with pytest.raises(ConfigError, match=r"ca-key\.pem can't be made"):
+        create_authority(tmp_path, "ours", 1)
+
+
+@pytest.mark.parametrize("name", ["", "..", "../h1", "a b", "h1\n", "-h1", "h1..lan", "*.*.lan"])
+def test_a_name_that_no_host_has_makes_no_certificate(tmp_path: Path, name: str) -> None:
+    authority = create_authority(tmp_path, "ours", 1)
+    with pytest.raises(ConfigError, match="name of"):
+        create_certificate(authority, tmp_path, name, 1, [name], [], client=False)
+    assert len(list(tmp_path.iterdir())) == 2
+    wild = create_certificate(authority, tmp_path, "Ann Other", 1, ["*.lan", "xn--bcher-kva.example"], [], client=True)
+    assert wild.certificate.exists()

@@ -1,0 +1,276 @@
+"""Invalid HTTP/2 gets a protocol error, and never causes an exception, a hang or unbounded memory.
+
+`COORDD_HTTP2_SEEDS=2000` runs more inputs.
+"""
+
+import asyncio
+from random import Random
+
+import hpack
+import pytest
+
+from coordd_agent.etcd.connection import wire
+from coordd_agent.etcd.connection.headers import Headers
+from coordd_agent.etcd.connection.http2 import MAX_FRAME, MAX_HEAD_BYTES, PREFACE
+from coordd_agent.etcd.connection.stream import frame
+from coordd_agent.httpserver.reply import Reply
+from tests.unit.agent.etcd.test_grpc import framed
+from tests.unit.agent.limits.link import (
+    CONTINUATION,
+    DATA,
+    END_HEADERS,
+    END_STREAM,
+    GOAWAY,
+    GREETING,
+    HAS_PRIORITY,
+    HEADERS,
+    HIGH_WATER,
+    PADDED,
+    PING,
+    PRIORITY,
+    PUSH,
+    RESET,
+    SETTINGS,
+    WINDOW,
+    Frame,
+    Link,
+    header_block,
+    request_headers,
+)
+from tests.unit.agent.limits.test_http2_random import SEEDS
+
+PROTOCOL, FLOW_CONTROL, STREAM_CLOSED, FRAME_SIZE, COMPRESSION, CALM = 1, 3, 5, 6, 9, 11
+ECHO, COUNT, JSON = header_block("echo"), header_block("count"), header_block("echo", "application/json")
+OPEN = frame(HEADERS, END_HEADERS, 1, COUNT)
+WHOLE = END_HEADERS | END_STREAM
+MESSAGE = framed(wire.PutRequest(lease=2, value=b"v"))
+
+
+def setting(code: int, value: int) -> bytes:
+    return frame(SETTINGS, 0, 0, code.to_bytes(2) + value.to_bytes(4))
+
+
+VIOLATIONS = {
+    "oversized frame": (b"\0\x40\1\0\0\0\0\0\1", FRAME_SIZE),
+    "DATA on stream 0": (frame(DATA, 0, 0, b"x"), PROTOCOL),
+    "DATA on an idle stream": (frame(DATA, 0, 1, b"x"), PROTOCOL),
+    "DATA on an even stream": (frame(HEADERS, END_HEADERS, 3, COUNT) + frame(DATA, 0, 2, b"x"), PROTOCOL),
+    "DATA with too much padding": (OPEN + frame(DATA, PADDED, 1, b"\1"), PROTOCOL),
+    "HEADERS on stream 0": (frame(HEADERS, END_HEADERS, 0, ECHO), PROTOCOL),
+    "HEADERS on a lower stream": (frame(HEADERS, END_HEADERS, 3, COUNT) + frame(HEADERS, WHOLE, 1, ECHO), PROTOCOL),
+    "HEADERS with a short priority": (frame(HEADERS, END_HEADERS | HAS_PRIORITY, 1, b"\0"), FRAME_SIZE),
+    "trailers without END_STREAM": (OPEN + frame(HEADERS, END_HEADERS, 1, b""), PROTOCOL),
+    "PRIORITY on stream 0": (frame(PRIORITY, 0, 0, bytes(5)), PROTOCOL),
+    "short PRIORITY": (frame(PRIORITY, 0, 1, bytes(4)), FRAME_SIZE),
+    "RST_STREAM on stream 0": (frame(RESET, 0, 0, bytes(4)), PROTOCOL),
+    "RST_STREAM on an even stream": (frame(RESET, 0, 2, bytes(4)), PROTOCOL),
+    "short RST_STREAM": (OPEN + frame(RESET, 0, 1, bytes(3)), FRAME_SIZE),
+    "SETTINGS on a stream": (frame(SETTINGS, 0, 1, b""), PROTOCOL),
+    "short SETTINGS": (frame(SETTINGS, 0, 0, bytes(5)), FRAME_SIZE),
+    "SETTINGS ack with payload": (frame(SETTINGS, 1, 0, bytes(6)), FRAME_SIZE),
+    "ENABLE_PUSH of 2": (setting(2, 2), PROTOCOL),
+    "initial window too large": (setting(4, 1 << 31), FLOW_CONTROL),
+    "initial window overflows a stream": (
+        OPEN + frame(WINDOW, 0, 1, b"\x70\0\0\0") + setting(4, 1 << 30),
+        FLOW_CONTROL,
+    ),
+    "frame size too small": (setting(5, 16_383), PROTOCOL),
+    "frame size too large": (setting(5, 1 << 24), PROTOCOL),
+    "PUSH_PROMISE": (OPEN + frame(PUSH, END_HEADERS, 1, bytes(4) + ECHO), PROTOCOL),
+    "PING on a stream": (frame(PING, 0, 1, bytes(8)), PROTOCOL),
+    "short PING ack": (frame(PING, 1, 0, bytes(7)), FRAME_SIZE),
+    "GOAWAY on a stream": (frame(GOAWAY, 0, 1, bytes(8)), PROTOCOL),
+    "short GOAWAY": (frame(GOAWAY, 0, 0, bytes(7)), FRAME_SIZE),
+    "WINDOW_UPDATE of 0": (frame(WINDOW, 0, 0, bytes(4)), PROTOCOL),
+    "WINDOW_UPDATE on an even stream": (frame(WINDOW, 0, 2, b"\0\0\0\1"), PROTOCOL),
+    "short WINDOW_UPDATE": (frame(WINDOW, 0, 0, b"\1"), FRAME_SIZE),
+    "stream window overflow": (OPEN + frame(WINDOW, 0, 1, b"\x7f\xff\xff\xff"), FLOW_CONTROL),
+    "CONTINUATION without HEADERS": (frame(CONTINUATION, END_HEADERS, 1, ECHO), PROTOCOL),
+    "unknown frame within a block": (frame(HEADERS, 0, 1, ECHO) + frame(0xFA, 0, 1, b""), PROTOCOL),
+    "HPACK index 0": (frame(HEADERS, END_HEADERS, 1, b"\x80"), COMPRESSION),
+    "HPACK index of 16,000 bytes": (frame(HEADERS, END_HEADERS, 1, b"\xff" * 16_000 + b"\1"), COMPRESSION),
+    "HPACK table too large": (frame(HEADERS, END_HEADERS, 1, b"\x3f\xff\xff\3"), COMPRESSION),
+    "HPACK bomb": (frame(HEADERS, END_HEADERS, 1, b"\x40\1a\x7f\x81\x1e" + b"v" * 3968 + b"\xbe" * 12_000), CALM),
+}
+
+
+@pytest.mark.parametrize("name", VIOLATIONS)
+async def test_violation_ends_the_connection_with_its_code(name: str) -> None:
+    data, code = VIOLATIONS[name]
+    link = Link()
+    link.to_server += GREETING + data
+    last = (await link.settle())[-1]
+    assert (last.kind, int.from_bytes(last.payload[4:]), link.closed) == (GOAWAY, code, True)
+    await link.disconnect()
+
+
+async def test_call_cancelled_before_its_headers_keeps_the_connection() -> None:
+    link = Link()
+    link.to_server += GREETING + frame(RESET, 0, 1, bytes(4)) + frame(PING, 0, 0, bytes(8))
+    assert (await link.settle())[-1] == Frame(PING, 1, 0, bytes(8))
+
+
+async def test_first_frame_must_be_settings() -> None:
+    link = Link()
+    link.to_server += PREFACE + OPEN
+    assert (await link.settle())[-1] == Frame(GOAWAY, 0, 0, bytes(4) + PROTOCOL.to_bytes(4))
+
+
+@pytest.mark.parametrize(
+    ("data", "code"),
+    [
+        (frame(HEADERS, END_HEADERS, 1, b"\x83"), PROTOCOL),
+        (frame(HEADERS, WHOLE, 1, ECHO) + frame(DATA, 0, 1, MESSAGE), STREAM_CLOSED),
+        (frame(HEADERS, WHOLE, 1, JSON) + frame(HEADERS, WHOLE, 1, b""), STREAM_CLOSED),
+    ],
+    ids=["no path", "DATA after the end", "trailers after the end"],
+)
+async def test_invalid_request_resets_only_its_stream(data: bytes, code: int) -> None:
+    link = Link()
+    link.to_server += GREETING + data
+    assert [sent for sent in await link.settle() if sent.stream] == [Frame(RESET, 0, 1, code.to_bytes(4))]
+    assert not link.closed
+    await link.disconnect()
+
+
+async def test_rest_of_a_refused_body_is_not_run_as_a_request(monkeypatch: pytest.MonkeyPatch) -> None:
+    link, answered = Link(), []
+    monkeypatch.setattr(link.gateway, "body_limit", lambda incoming: 10)
+    monkeypatch.setattr(link.gateway, "refuse_body", lambda incoming, size: Reply(413, b"too large"))
+    monkeypatch.setattr(link.gateway, "answer", lambda incoming: answered.append(incoming.body) or Reply(200))
+    link.to_server += GREETING + setting(4, 0) + frame(HEADERS, END_HEADERS, 1, JSON) + frame(DATA, 0, 1, bytes(11))
+    await link.settle()
+    link.to_server += frame(DATA, END_STREAM, 1, b"{}")
+    await link.settle()
+    assert not answered
+    await link.disconnect()
+
+
+def random_frame(random: Random, next_stream: int) -> bytes:
+    """Return a frame that is usually valid, so that sessions get far."""
+    stream = random.randrange(1, next_stream, 2) if next_stream > 1 else 1
+    block = random.choice((ECHO, COUNT, JSON, header_block("none")))
+    block += random.choice((b"", b"\0\x09hasleader\4true", b"\0\x0cgrpc-timeout\0021n", b"\x40\5token\1t"))
+    message = random.choice(
+        (MESSAGE, MESSAGE[:4], framed(wire.PutRequest(lease=9, value=bytes(16_000))), b"\1\0\0\0\0")
+    )
+    return random.choice(
+        [
+            *3 * [frame(HEADERS, random.choice((END_HEADERS, END_HEADERS, WHOLE)), next_stream, block)],
+            frame(HEADERS, 0, next_stream, block[:9]) + frame(CONTINUATION, END_HEADERS, next_stream, block[9:]),
+            *4 * [frame(DATA, random.choice((0, END_STREAM)), stream, message)],
+            frame(DATA, PADDED, stream, b"\2" + message + bytes(2)),
+            frame(HEADERS, WHOLE, stream, b""),
+            frame(RESET, 0, stream, bytes(4)),
+            frame(WINDOW, 0, random.choice((0, stream)), random.choice((1, 70_000, 1 << 29)).to_bytes(4)),
+            setting(random.choice((1, 3, 4, 4, 6, 99)), random.choice((0, 1, 70_000))),
+            frame(random.choice((PING, GOAWAY, 0xFA)), 0, 0, bytes(8)),
+        ]
+    )
+
+
+def mutate(random: Random, data: bytes) -> bytes:
+    position = min(random.randrange(len(data)), random.choice((9, 40, len(data))))
+    removed, inserted = random.choice(((1, 1), (1, 1), (1, 1), (0, 1), (1, 0), (4, 4), (len(data), 0)))
+    return (
+        data[:position] + random.choice((random.randbytes(inserted), b"\xff" * inserted)) + data[position + removed :]
+    )
+
+
+def missing_bytes(data: bytes) -> int:
+    """Return how many zero bytes complete the last frame."""
+    position = 0
+    while position < len(data):
+        position += 9 + min(MAX_FRAME, int.from_bytes(data[position : position + 3].ljust(3, b"\0")))
+    return position - len(data)
+
+
+def check_output(frames: list[Frame]) -> None:
+    """Check that each stream gets headers first, and only a reset after its end."""
+    begun, ended, decoder = set(), set(), hpack.Decoder()
+    for kind, flags, stream, payload in frames:
+        assert len(payload) <= MAX_FRAME or kind == DATA
+        if kind in (HEADERS, DATA):
+            assert stream not in ended
+            assert (stream not in begun) == (kind == HEADERS and ":status" in dict(decoder.decode(payload)))
+            begun.add(stream)
+        if kind == RESET or (kind in (HEADERS, DATA) and flags & END_STREAM):
+            ended.add(stream)
+
+
+async def has_leader() -> bool:
+    return True
+
+
+@pytest.mark.parametrize("seed", range(SEEDS))
+async def test_mutated_sessions_end_cleanly_or_go_on(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    random = Random(seed)
+    for _ in range(10):
+        link, sent, received, next_stream = Link(), b"", [], 1
+        monkeypatch.setattr(link.backend.health, "answers", has_leader)
+        link.backend.memory.most = random.choice((30_000, 100_000, 1 << 28))
+        link.to_server += GREETING
+        error_rate = random.choice((0.0, 0.03, 0.2))
+        for _ in range(40):
+            data = random_frame(random, next_stream) if sent else OPEN
+            next_stream += 2 * (data[3] == HEADERS and int.from_bytes(data[5:9]) == next_stream)
+            data = mutate(random, data) if random.random() < error_rate else data
+            sent += data
+            link.to_server += data
+            link.deliver(random.choice((1, 50, 1 << 18)))
+            if random.random() < 0.2:
+                received += await link.settle()
+        link.to_server += bytes(missing_bytes(sent)) + frame(PING, 0, 0, b"12345678")
+        received += await link.settle()
+        check_output(received)
+        if link.closed:
+            assert received[-1].kind == GOAWAY
+            assert received[-1].payload[4:] != bytes(4)
+        else:
+            assert Frame(PING, 1, 0, b"12345678") in received
+        await link.disconnect()
+
+
+@pytest.mark.parametrize("seed", range(SEEDS))
+def test_cached_header_blocks_decode_as_without_the_cache(seed: int) -> None:
+    random = Random(seed)
+    cached, plain, encoder = Headers(MAX_HEAD_BYTES), hpack.Decoder(MAX_HEAD_BYTES), hpack.Encoder()
+    blocks = [b"\xbe", b"\xbf", b"\x20", b"\x20\x3f\xe1\x1f", b"\x40\1a\1b", b"\x40\1a\1c"]
+    for _ in range(200):
+        if random.random() < 0.2:
+            blocks.append(encoder.encode([*request_headers("echo"), ("x", "v" * random.choice((1, 2, 200)))]))
+        block = random.choice(blocks[-random.choice((1, 2, 99)) :])
+        block = mutate(random, block) if random.random() < 0.05 else block
+        try:
+            expected = dict(plain.decode(block))
+        except hpack.HPACKError as error:
+            with pytest.raises(type(error)):
+                cached.read(block)
+            cached, plain, encoder = Headers(MAX_HEAD_BYTES), hpack.Decoder(MAX_HEAD_BYTES), hpack.Encoder()
+        else:
+            assert cached.read(block) == expected
+
+
+FLOODS = {
+    "PING": lambda stream: frame(PING, 0, 0, bytes(8)),
+    "SETTINGS": lambda stream: setting(4, stream),
+    "open streams": lambda stream: frame(HEADERS, END_HEADERS, stream, b"\x83\x84\xbe"),
+    "reset streams": lambda stream: frame(HEADERS, WHOLE, stream, b"\x83\x84") + frame(RESET, 0, stream, bytes(4)),
+}
+
+
+@pytest.mark.parametrize("name", FLOODS)
+async def test_flood_from_a_client_that_does_not_read_stays_bounded(name: str) -> None:
+    link = Link()
+    link.backend.memory.most = 1 << 20
+    link.gateway.answer = lambda incoming: asyncio.sleep(0, Reply(200))  # type: ignore[method-assign]
+    link.to_server += GREETING + frame(HEADERS, END_HEADERS, 1, COUNT + b"\x40\1a\x7f\x81\x0e" + b"v" * 1920)
+    link.to_server += b"".join(FLOODS[name](stream) for stream in range(3, 24_000, 2))
+    while link.to_server and link.is_reading and not link.closed:
+        link.deliver()
+        assert len(asyncio.all_tasks()) < 1100
+    await link.settle(reads=False)
+    assert not link.closed
+    assert len(link.to_client) < 2 * HIGH_WATER + 100
+    assert len(link.server._streams) < 200
+    await link.disconnect()

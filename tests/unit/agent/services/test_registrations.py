@@ -1,0 +1,310 @@
+"""What may be registered, by requests and by files, and how it is kept on disk."""
+
+import msgspec
+import pytest
+
+from coordd.errors import ConflictError, InvalidError, NotFoundError, StorageError
+from coordd.messages.command import ServiceDefinition
+from coordd.messages.local import CheckSpec
+from coordd.services.service import SERVICE, Field
+from coordd.settings.config import Setting
+from coordd.settings.formats import Form
+from coordd_agent.services import registrations
+from coordd_agent.services.registrations import (
+    NO_REGISTRATIONS,
+    FileContent,
+    LocalCheck,
+    Registrations,
+    ServiceWithChecks,
+    add_check,
+    apply_containers,
+    apply_files,
+    deregister,
+    from_bytes,
+    register,
+    remove_check,
+    remove_service,
+    set_maintenance,
+    to_bytes,
+    with_named_checks,
+)
+
+WEB, DB = ServiceDefinition("web", "web", port=80), ServiceDefinition("db", "db")
+TCP = CheckSpec(tcp="127.0.0.1:80")
+TTL = CheckSpec(ttl_ms=60_000)
+
+
+def in_file(file: str, service: ServiceDefinition, *checks: CheckSpec) -> FileContent:
+    return FileContent(file, (ServiceWithChecks(service, checks),))
+
+
+def loaded(known: Registrations, *contents: FileContent) -> Registrations:
+    changed, faults = apply_files(known, contents)
+    assert not faults
+    return changed
+
+
+# --- requests ---------------------------------------------------------------------------------------------------------
+
+
+def test_checks_get_ids_and_names() -> None:
+    known = register(NO_REGISTRATIONS, WEB, [TCP, TTL, CheckSpec(id="own", name="Own", tcp="h:1")])
+    assert list(known.checks) == ["service:web", "service:web:2", "own"]
+    assert known.checks["service:web"].spec.name == "Service 'web' check"
+
+
+def test_a_request_may_say_what_a_file_may(monkeypatch: pytest.MonkeyPatch) -> None:
+    """By the rows of the fields, as a new one would have them."""
+    with pytest.raises(InvalidError, match="weight_passing = 0: must be a whole number from 1 to 65535"):
+        register(NO_REGISTRATIONS, ServiceDefinition("web", "web", weight_passing=0), [])
+    short = Setting(
+        help="who looks after it", default="", form=Form("a short text", lambda text: "too long" if text[9:] else None)
+    )
+    table = (*SERVICE, Field("owner", str, short, "Owner", is_later=True))
+    monkeypatch.setattr(registrations, "SERVICE", table)
+    assert register(NO_REGISTRATIONS, WEB, [], later={"owner": "anna"}).services["web"].later == {"owner": "anna"}
+    with pytest.raises(InvalidError, match=r"owner = 'aaa.*: must be a short text \(too long\)"):
+        register(NO_REGISTRATIONS, WEB, [], later={"owner": "a" * 200})
+
+
+def test_a_new_registration_replaces_the_checks_unless_they_are_kept() -> None:
+    known = add_check(register(NO_REGISTRATIONS, WEB, [TCP]), CheckSpec(id="more", name="more", tcp="h:1"), "web")
+    assert set(register(known, WEB, [TTL]).checks) == {"service:web"}
+    kept = register(known, WEB, [TTL], keep_checks=True)
+    assert set(kept.checks) == {"service:web", "more"}
+    assert kept.checks["service:web"].spec.ttl_ms
+
+
+def test_a_check_id_of_another_service_is_refused_or_moves() -> None:
+    known = register(NO_REGISTRATIONS, WEB, [CheckSpec(id="c", tcp="h:1")])
+    with pytest.raises(ConflictError, match="check id c is in use by service web"):
+        register(known, DB, [CheckSpec(id="c", tcp="h:1")])
+    assert register(known, DB, [CheckSpec(id="c", tcp="h:1")], as_consul=True).checks["c"].service_id == "db"
+
+
+def test_what_leaves_with_a_service() -> None:
+    known = set_maintenance(register(register(NO_REGISTRATIONS, WEB, [TCP]), DB, [TCP]), "web", "moving")
+    left = deregister(known, "web")
+    assert (set(left.services), set(left.checks), left.maintenance) == ({"db"}, {"service:db"}, {})
+    with pytest.raises(NotFoundError, match="no service with id x"):
+        deregister(known, "x")
+
+
+def test_checks_by_themselves() -> None:
+    known = add_check(NO_REGISTRATIONS, CheckSpec(id="disk", name="disk", ttl_ms=1000))
+    assert known.checks["disk"].service_id == ""
+    assert remove_check(known, "disk") == NO_REGISTRATIONS
+    with pytest.raises(NotFoundError, match="no check with id x"):
+        remove_check(known, "x")
+    with pytest.raises(NotFoundError, match='ServiceID "web" does not exist'):
+        add_check(known, CheckSpec(id="c", name="c", tcp="h:1"), "web")
+
+
+def test_maintenance_keeps_its_first_reason() -> None:
+    known = set_maintenance(register(NO_REGISTRATIONS, WEB), "web", "first")
+    known = set_maintenance(known, "web", "second")
+    assert known.maintenance == {"web": "first"}
+    assert set_maintenance(known, "web", None).maintenance == {}
+    with pytest.raises(NotFoundError):
+        set_maintenance(known, "x", "why")
+
+
+@pytest.mark.parametrize(
+    "check",
+    [
+        CheckSpec(),
+        CheckSpec(tcp="h:1", ttl_ms=1000),
+        CheckSpec(http="ftp://h/"),
+        CheckSpec(tcp="h"),
+        CheckSpec(tcp="h:70000"),
+        CheckSpec(tcp="h:1", interval_ms=1),
+        CheckSpec(ttl_ms=-5),
+        CheckSpec(tcp="h:1", failures_before_critical=-1),
+        CheckSpec(id="serfHealth", tcp="h:1"),
+        CheckSpec(tcp="h:1", notes="x" * 9_000),
+    ],
+)
+def test_checks_that_cannot_be_run(check: CheckSpec) -> None:
+    with pytest.raises(InvalidError, match="check 1 of service web"):
+        register(NO_REGISTRATIONS, WEB, [check])
+
+
+@pytest.mark.parametrize(
+    "service",
+    [
+        ServiceDefinition("", "x"),
+        ServiceDefinition("x", ""),
+        ServiceDefinition("x", "x", port=70_000),
+        ServiceDefinition("a\nb", "x"),
+        # What the catalog would refuse, or nobody could connect to:
+        ServiceDefinition("x", "x", tags=tuple(map(str, range(600)))),
+        ServiceDefinition("x", "x", address="0.0.0.0"),
+        ServiceDefinition("x", "x", address="[::]"),
+        ServiceDefinition("x", "x", address="127.0.0.1:1; } server { listen 1;"),
+        ServiceDefinition("x", "x", tagged_addresses={"wan": ("http://10.0.0.2", 80)}),
+    ],
+)
+def test_services_that_cannot_be_registered(service: ServiceDefinition) -> None:
+    with pytest.raises(InvalidError, match="can't be registered"):
+        register(NO_REGISTRATIONS, service)
+
+
+# --- files ------------------------------------------------------------------------------------------------------------
+
+
+def test_a_file_wins_over_a_request_and_what_it_drops_is_gone() -> None:
+    by_hand = register(NO_REGISTRATIONS, WEB, [TCP])
+    known = loaded(by_hand, in_file("a.toml", msgspec.structs.replace(WEB, port=81)))
+    assert known.services["web"].definition.port == 81
+    assert not known.checks
+    with pytest.raises(ConflictError, match=r"configuration file a\.toml"):
+        register(known, WEB)
+    with pytest.raises(ConflictError, match=r"configuration file a\.toml"):
+        deregister(known, "web")
+    assert not from_bytes(to_bytes(known)).services, "what the file took over would come back without it"
+    assert loaded(known) == NO_REGISTRATIONS
+
+
+def test_over_http_what_a_file_defines_is_changed_until_the_next_reload() -> None:
+    """Programs for Consul register themselves, whatever stands in files, and would not start if that failed."""
+    file = in_file("a.json", WEB, CheckSpec(id="c", name="c", tcp="h:1"))
+    known = loaded(NO_REGISTRATIONS, file)
+    other = CheckSpec(id="c", name="other", ttl_ms=1000)
+    changed = register(known, msgspec.structs.replace(WEB, port=81), [other], as_consul=True)
+    assert (changed.services["web"].definition.port, changed.checks["c"].spec.name) == (81, "other")
+    assert from_bytes(to_bytes(changed)) == changed, "a restart without the file"
+    by_itself = add_check(known, other, "web")
+    assert by_itself.checks["c"].spec.name == "other"
+    for one in (
+        changed,
+        from_bytes(to_bytes(changed)),
+        by_itself,
+        remove_check(known, "c"),
+        remove_service(known, "web"),
+    ):
+        assert loaded(one, file) == known
+
+
+def test_a_files_check_of_the_host_wins_over_a_request_too() -> None:
+    file = FileContent("c.json", checks=(LocalCheck(CheckSpec(id="disk", name="disk", tcp="h:1"), file="c.json"),))
+    known = loaded(NO_REGISTRATIONS, file)
+    assert loaded(add_check(NO_REGISTRATIONS, CheckSpec(id="disk", name="mine", ttl_ms=1000)), file) == known
+
+
+@pytest.mark.parametrize("target", [{"http": "localhost/health"}, {"http": "http://h/", "method": "get"}, {"tcp": "h"}])
+def test_consul_takes_checks_that_cannot_succeed(target: dict[str, str]) -> None:
+    check = CheckSpec(**target)
+    assert set(register(NO_REGISTRATIONS, WEB, [check], as_consul=True).checks) == {"service:web"}
+    assert set(add_check(NO_REGISTRATIONS, msgspec.structs.replace(check, id="c", name="c")).checks) == {"c"}
+    with pytest.raises(InvalidError, match="the cluster's own"):
+        add_check(NO_REGISTRATIONS, msgspec.structs.replace(check, id="serfHealth", name="c"))
+
+
+def test_checks_and_maintenance_added_to_a_files_service_outlive_reload_and_restart() -> None:
+    file = in_file("a.toml", WEB, TCP)
+    known = add_check(loaded(NO_REGISTRATIONS, file), CheckSpec(id="more", name="more", ttl_ms=1000), "web")
+    known = set_maintenance(known, "web", "moving")
+    assert loaded(known, file) == known
+    assert loaded(from_bytes(to_bytes(known)), file) == known
+    assert loaded(known) == NO_REGISTRATIONS
+
+
+def test_a_check_id_moves_between_services_of_files() -> None:
+    named = CheckSpec(id="c", name="c", tcp="h:1")
+    known = loaded(NO_REGISTRATIONS, in_file("a.toml", WEB, named), in_file("b.toml", DB))
+    moved = loaded(known, in_file("a.toml", WEB), in_file("b.toml", DB, named))
+    assert moved.checks["c"].service_id == "db"
+
+
+def test_one_wrong_file_is_named_and_keeps_what_it_said_before() -> None:
+    known = loaded(NO_REGISTRATIONS, in_file("a.toml", WEB, TCP), in_file("b.toml", DB))
+    wrong = in_file("a.toml", msgspec.structs.replace(WEB, port=70_000))
+    changed, faults = apply_files(known, [wrong, in_file("b.toml", DB, TTL)])
+    assert list(faults) == ["a.toml"]
+    assert "port 70000" in faults["a.toml"]
+    assert set(changed.checks) == {"service:web", "service:db"}
+    assert changed.services["web"] == known.services["web"]
+    unreadable, _ = apply_files(known, [in_file("b.toml", DB)], ["a.toml"])
+    assert unreadable == known
+
+
+def test_two_files_with_one_service() -> None:
+    changed, faults = apply_files(NO_REGISTRATIONS, [in_file("a.toml", WEB), in_file("b.toml", WEB)])
+    assert changed.services["web"].file == "a.toml"
+    assert faults == {"b.toml": "service web is defined in a.toml too"}
+
+
+def test_a_files_check_may_belong_to_a_service_of_elsewhere() -> None:
+    checks = FileContent("c.json", checks=(LocalCheck(CheckSpec(id="c", name="c", tcp="h:1"), "web"),))
+    assert loaded(register(NO_REGISTRATIONS, WEB), checks).checks["c"].service_id == "web"
+    changed, faults = apply_files(NO_REGISTRATIONS, [checks])
+    assert faults == {"c.json": "check c is of service web, which is not registered"}
+    assert not changed.checks
+
+
+# --- containers -------------------------------------------------------------------------------------------------------
+
+
+def in_container(name: str, *checks: CheckSpec, port: int = 80) -> ServiceWithChecks:
+    definition = ServiceDefinition(f"container:{name}", name, port=port)
+    return with_named_checks(ServiceWithChecks(definition, checks, container=name))
+
+
+def test_services_of_containers_follow_them() -> None:
+    web, db = in_container("web", TCP), in_container("db")
+    own = register(NO_REGISTRATIONS, WEB, [TTL])
+    known, faults = apply_containers(own, [web, db])
+    assert not faults
+    assert set(known.services) == {"web", "container:web", "container:db"}
+    assert set(known.checks) == {"service:web", "service:container:web"}
+    assert apply_containers(known, [web, db])[0] is known
+    assert from_bytes(to_bytes(known)) == known
+    assert loaded(known, in_file("a.toml", DB)).services.keys() == {*known.services, "db"}
+
+    moved, _ = apply_containers(known, [in_container("web", port=81), db])
+    assert moved.services["container:web"].definition.port == 81
+    assert set(moved.checks) == {"service:web"}
+    kept = set_maintenance(set_maintenance(known, "container:web", "new disk"), "web", "new disk")
+    assert apply_containers(kept, [])[0] == set_maintenance(own, "web", "new disk")
+
+
+def test_a_container_gets_only_what_is_free(monkeypatch: pytest.MonkeyPatch) -> None:
+    web = in_container("web", msgspec.structs.replace(TCP, id="mine"))
+    known = register(NO_REGISTRATIONS, WEB, [msgspec.structs.replace(TTL, id="mine")])
+    assert apply_containers(known, [web]) == (known, {"web": "check id mine is in use by service web"})
+    monkeypatch.setattr(registrations, "MAX_SERVICES", 1)
+    assert apply_containers(known, [in_container("db")]) == (
+        known,
+        {"db": "this agent has 1 services, which is its limit"},
+    )
+    taken = register(NO_REGISTRATIONS, ServiceDefinition("container:web", "web"))
+    assert apply_containers(taken, [web]) == (
+        taken,
+        {"web": "service container:web is registered by a program already"},
+    )
+
+
+# --- on disk ----------------------------------------------------------------------------------------------------------
+
+
+def test_what_was_registered_by_requests_outlives_a_restart() -> None:
+    known = add_check(
+        register(NO_REGISTRATIONS, WEB, [TCP, TTL], token="secret", later={"new": ("a",)}),
+        CheckSpec(id="disk", name="disk", ttl_ms=1000),
+    )
+    known = set_maintenance(known, "", "rebuilt")
+    assert from_bytes(to_bytes(known)) == known
+
+
+def test_what_version_0_1_wrote_is_read() -> None:
+    saved = b"""{"version": 1, "services": [{"definition": ["web", "web", [], "", 80], "checks":
+        [["service:web", "home", "http://127.0.0.1/", "GET", {}, "", false, "", 0, 10000, 10000, 0, 0, "critical", ""]]}]}"""
+    known = from_bytes(saved)
+    assert known.services["web"].definition == WEB
+    assert known.checks["service:web"].spec == CheckSpec("service:web", "home", "http://127.0.0.1/")
+
+
+@pytest.mark.parametrize(("saved", "complaint"), [(b"{", "can't be read"), (b'{"version": 99}', "newer version")])
+def test_what_cannot_be_read_is_refused(saved: bytes, complaint: str) -> None:
+    with pytest.raises(StorageError, match=complaint):
+        from_bytes(saved)

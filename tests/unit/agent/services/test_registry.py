@@ -1,0 +1,236 @@
+"""How checks stand: results, restarts, and changed registrations."""
+
+import asyncio
+import logging
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from coordd.errors import InvalidError, NotFoundError, StorageError
+from coordd.messages.check import CheckSpec
+from coordd.messages.command import ServiceDefinition
+from coordd_agent.services import registrar as of_registrar
+from coordd_agent.services.persistence import Keeper
+from coordd_agent.services.registrar import MOST_LINES, CriticalServices, Registrar
+from coordd_agent.services.registrations import (
+    FileContent,
+    Registrations,
+    ServiceWithChecks,
+    apply_files,
+    deregister,
+    register,
+    set_maintenance,
+)
+from coordd_agent.services.registry import CheckState, Registry, catalog_check
+from coordd_agent.services.services_files import Files
+from tests.unit.agent.fakes import eventually, put_service, running
+
+WEB = ServiceDefinition("web", "web", port=80)
+TCP = CheckSpec(tcp="127.0.0.1:80")
+TTL = CheckSpec(ttl_ms=60_000)
+
+
+def test_a_known_result_stays_until_the_next_one() -> None:
+    """Also when the check was changed: a healthy service must not leave DNS because somebody changed an interval."""
+    registry = Registry()
+    put_service(registry, WEB, [TCP, TTL])
+    registry.report("service:web", "passing", "fine")
+    put_service(registry, WEB, [CheckSpec(http="http://127.0.0.1/"), TTL])
+    assert registry.checks["service:web"].status == "passing"
+    assert registry.checks["service:web"].spec.http
+    assert registry.checks["service:web:2"].status == "critical"
+    put_service(registry, WEB, [TCP, CheckSpec(ttl_ms=1_000, status="warning")])
+    assert registry.checks["service:web:2"].status == "warning"
+
+
+def test_changes_are_told_once() -> None:
+    told: list[frozenset[str]] = []
+    saved: list[bool] = []
+    registry = Registry(told.append, saved.append)
+    put_service(registry, WEB, [TCP])
+    registry.report("service:web", "passing", "fine")
+    registry.report("service:web", "passing", "fine")
+    registry.report("service:web", "passing", "another text")
+    registry.report("gone", "passing", "fine")
+    assert told == [frozenset(), frozenset({"service:web"}), frozenset({"service:web"})]
+    assert saved == [True], "outputs change at each run, and only the status matters after a restart"
+    registry.report("service:web", "critical", "")
+    assert saved == [True, False], "the first result is saved at once"
+
+
+def test_a_first_result_is_kept_also_if_it_is_what_the_check_began_with() -> None:
+    saved: list[bool] = []
+    registry = Registry(on_result=saved.append)
+    put_service(registry, WEB, [TCP])
+    registry.report("service:web", "critical", "")
+    assert saved == [True]
+    assert registry.checks["service:web"].known
+
+
+def test_results_outlive_a_restart() -> None:
+    registry = Registry()
+    put_service(registry, WEB, [TCP, TTL])
+    registry.report("service:web", "passing", "fine")
+    registry.report_ttl("service:web:2", "warning", "so so", wall_now=1000.0)
+    saved = registry.saved_results()
+
+    soon = Registry()
+    soon.restore_results(saved, wall_now=1059.0)
+    soon.adopt(registry.registered)
+    assert (soon.checks["service:web"].status, soon.checks["service:web"].known) == ("passing", True)
+    assert (soon.checks["service:web:2"].status, soon.checks["service:web:2"].output) == ("warning", "so so")
+
+    late = Registry()
+    late.restore_results(saved, wall_now=1061.0)
+    late.adopt(registry.registered)
+    assert late.checks["service:web:2"].status == "critical"
+
+
+def test_reports_that_version_0_1_wrote_are_read() -> None:
+    registry = Registry()
+    saved = b'{"version": 1, "reports": {"service:web": {"status": "passing", "output": "", "expires_at": 9.0}}}'
+    registry.restore_results(saved, wall_now=1.0)
+    put_service(registry, WEB, [TTL])
+    assert registry.checks["service:web"].status == "passing"
+
+
+def test_reports_only_for_ttl_checks() -> None:
+    registry = Registry()
+    put_service(registry, WEB, [TCP])
+    with pytest.raises(InvalidError, match="no TTL check"):
+        registry.report_ttl("service:web", "passing", "", 0.0)
+    with pytest.raises(NotFoundError, match="no check with id x"):
+        registry.report_ttl("x", "passing", "", 0.0)
+
+
+@pytest.mark.parametrize(
+    ("spec", "shown"),
+    [
+        (TCP, ("tcp", "10000ms", "10000ms")),
+        (TTL, ("ttl", "", "")),
+        (CheckSpec(script=("docker", "exec", "c1", "true")), ("docker", "10000ms", "10000ms")),
+        (CheckSpec(script=("docker", "ps")), ("script", "10000ms", "10000ms")),
+    ],
+)
+def test_a_check_is_described_as_in_consul(spec: CheckSpec, shown: tuple[str, str, str]) -> None:
+    one = catalog_check("c", CheckState(spec, "", "passing"))
+    assert (one.type, one.interval, one.timeout) == shown
+
+
+def test_maintenance_is_a_critical_check_in_the_catalog() -> None:
+    registry = Registry()
+    known = register(registry.registered, WEB)
+    registry.adopt(set_maintenance(set_maintenance(known, "web", "moving"), "", "rebuilt"))
+    checks = registry.catalog_checks()
+    assert {(one.id, one.service_id, one.status, one.notes) for one in checks.values()} == {
+        ("_service_maintenance:web", "web", "critical", "moving"),
+        ("_node_maintenance", "", "critical", "rebuilt"),
+    }
+    registry.adopt(known)
+    assert not registry.catalog_checks()
+
+
+def test_what_cannot_be_read_is_refused() -> None:
+    with pytest.raises(StorageError, match="can't be read"):
+        Registry().restore_results(b"{", 0.0)
+    with pytest.raises(StorageError, match="newer version"):
+        Registry().restore_results(b'{"version": 99}', 0.0)
+
+
+# --- changes of what is registered: what the log says of them ---
+
+
+def many(known: Registrations) -> Registrations:
+    for number in range(MOST_LINES + 5):
+        known = register(known, ServiceDefinition(f"s{number}", "s"))
+    return known
+
+
+async def test_each_change_of_a_service_is_one_line(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO)
+    registrar = Registrar(Registry(), Keeper(tmp_path), None, Files([], {}))
+    web = partial(register, definition=ServiceDefinition("web", "web"))
+    async with running(registrar.run()):
+        async with asyncio.timeout(60):
+            for change in (web, web, partial(deregister, service_id="web"), many):
+                await registrar.change(change)
+    told = [record.getMessage() for record in caplog.records]
+    assert told[:3] == ["service web registered", "service web deregistered", "service s0 registered"]
+    assert told[-1] == "5 more services registered or deregistered"
+    assert len(told) == 2 + MOST_LINES + 1
+
+
+async def test_a_wrong_file_is_named_at_each_reload(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    (tmp_path / "web.toml").touch()
+    registrar = Registrar(Registry(), Keeper(tmp_path / "data"), tmp_path, Files([], {}))
+    async with running(registrar.run()):
+        for _ in range(2):
+            await registrar.reload()
+    told = [record.getMessage() for record in caplog.records]
+    assert len(told) == 2
+    assert all(f"{tmp_path / 'web.toml'}: is empty" in line for line in told)
+
+
+# --- services that stay critical are deregistered, if one of their checks says so ---
+
+
+MINUTE = 60_000
+
+
+class Changes:
+    """A registrar without a disk."""
+
+    def __init__(self, registry: Registry) -> None:
+        self._registry = registry
+
+    async def change(self, change: Any) -> None:
+        self._registry.adopt(change(self._registry.registered))
+
+
+def watched(*limits_ms: int) -> tuple[Registry, CriticalServices]:
+    """Service s0 with a check that has the first limit, and so on; all passing."""
+    registry = Registry()
+    services = CriticalServices(registry, Changes(registry))
+    for number, limit in enumerate(limits_ms):
+        check = CheckSpec(tcp="h:1", deregister_critical_service_after_ms=limit, status="passing")
+        put_service(registry, ServiceDefinition(f"s{number}", "s"), [check])
+    return registry, services
+
+
+def report(registry: Registry, services: CriticalServices, name: str, status: Any, now: float) -> None:
+    registry.report(f"service:{name}", status, "")
+    services.changed({f"service:{name}"}, now)
+
+
+def test_only_what_is_critical_for_long_enough_is_due() -> None:
+    registry, services = watched(2 * MINUTE, 0, 1)
+    for name in ("s0", "s1", "s2"):
+        report(registry, services, name, "critical", 1000.0)
+    assert services.due(1059.9) == {}
+    assert services.due(1060.0) == {"s2": "service:s2"}, "a minute is the least"
+    assert services.due(1120.0) == {"s0": "service:s0", "s2": "service:s2"}
+
+
+def test_a_success_begins_the_time_anew() -> None:
+    registry, services = watched(MINUTE)
+    report(registry, services, "s0", "critical", 1000.0)
+    report(registry, services, "s0", "passing", 1050.0)
+    report(registry, services, "s0", "critical", 1051.0)
+    report(registry, services, "s0", "critical", 1100.0)
+    assert services.due(1110.9) == {}
+    assert services.due(1111.0)
+
+
+async def test_the_service_is_deregistered_also_if_a_file_defines_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(of_registrar, "LEAST_S", 0.05)
+    monkeypatch.setattr(of_registrar, "LOOK_S", 0.01)
+    registry, services = watched(1, 0)
+    check = CheckSpec(tcp="h:1", deregister_critical_service_after_ms=1)
+    file = FileContent("x.toml", (ServiceWithChecks(ServiceDefinition("db", "db"), (check,)),))
+    registry.adopt(apply_files(registry.registered, [file])[0])
+    async with running(services.run()):
+        await eventually(lambda: registry.services.keys() == {"s0", "s1"})
+    registry.adopt(apply_files(registry.registered, [file])[0])
+    assert "db" in registry.services, "the next reload defines it again"

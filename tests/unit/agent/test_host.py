@@ -1,0 +1,217 @@
+"""What the catalog hears about a host, and at which address others reach it."""
+
+import asyncio
+import math
+import random
+from collections.abc import Mapping
+
+import pytest
+
+from coordd.errors import ConflictError
+from coordd.messages.client import AgentBeat, BeatTaken, ReadResult
+from coordd.messages.command import CheckDefinition
+from coordd.messages.coordinate import ORIGIN, Coordinate, UpdateCoordinates, moved, round_trip
+from coordd.messages.query import Catalog, CatalogEntry, CheckInfo, ListNodes, NodeInfo, Nodes, Query, QueryResult
+from coordd.server.leader.heartbeats import Position as ServerPosition
+from coordd.types import ServerId
+from coordd.version import version
+from coordd_agent.catalog import host as module
+from coordd_agent.catalog.heartbeats import LEAST_PAUSE_S, Position
+from coordd_agent.catalog.host import Host, describe_node
+from coordd_agent.settings import AgentSettings, HttpSettings, ServerEntry
+from tests.unit.agent.fakes import FakeCluster, eventually, running
+
+SERVERS = (ServerEntry(address="10.9.0.1:1", public_key="k" * 40),)
+LISTED = ("10.9.0.1:1", "10.9.0.2:1")
+
+
+def test_without_http_it_is_what_the_settings_say() -> None:
+    node = describe_node(AgentSettings(node="h1", servers=SERVERS, meta={"a": "b"}), "10.0.0.1", "id")
+    assert (node.name, node.meta, node.tagged_addresses) == ("h1", {"a": "b"}, {})
+    assert node.later == {"agent_version": version()}
+
+
+@pytest.mark.parametrize(
+    ("address", "warned"), [("0.0.0.0", True), ("::", True), ("127.0.0.1", False), ("h1.example.com", False)]
+)
+def test_an_address_for_listening_is_no_address_of_a_host(
+    address: str, warned: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    assert describe_node(AgentSettings(node="h1", servers=SERVERS), address, "id").address == address
+    assert ("nobody can connect to it" in caplog.text) == warned
+
+
+@pytest.mark.parametrize(
+    ("address", "tags"),
+    [
+        ("10.0.0.1", ["lan", "lan_ipv4", "wan", "wan_ipv4"]),
+        ("2001:db8::1", ["lan", "lan_ipv6", "wan", "wan_ipv6"]),
+        ("h1.example.com", ["lan", "wan"]),
+    ],
+)
+def test_consuls_clients_find_what_they_expect(address: str, tags: list[str]) -> None:
+    settings = AgentSettings(node="h1", servers=SERVERS, http=HttpSettings(), tagged_addresses={"wan": "192.0.2.1"})
+    node = describe_node(settings, address, "id")
+    assert node.meta == {"consul-network-segment": ""}
+    assert sorted(node.tagged_addresses) == tags
+    assert node.tagged_addresses["wan"] == "192.0.2.1"
+
+
+class Network:
+    """The local address towards each server, and that of the interface with the default route."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.ways: Mapping[str, str] = {}
+        self.default = "127.0.0.1"
+        monkeypatch.setattr(module, "source_towards", lambda server: self.ways.get(server, ""))
+        monkeypatch.setattr(module, "present_host_address", lambda: self.default)
+
+
+@pytest.fixture
+def network(monkeypatch: pytest.MonkeyPatch) -> Network:
+    return Network(monkeypatch)
+
+
+def test_the_address_is_that_of_the_connection_and_follows_it(network: Network) -> None:
+    host = Host(AgentSettings(node="h1", servers=SERVERS), "id", ())
+    assert host.node.address == "127.0.0.1"  # the network is not up yet, and no server is reached
+    network.default = "10.0.2.15"  # behind NAT
+    network.ways = {"10.9.0.1:1": "10.9.0.5", "10.9.0.2:1": "10.9.0.5"}
+    assert host.follow({"10.9.0.1:1"}, LISTED)
+    assert host.node.address == "10.9.0.5"
+    assert not host.follow({"10.9.0.1:1"}, LISTED)
+    network.ways = {"10.9.0.1:1": "10.9.0.77"}
+    assert host.follow({"10.9.0.1:1"}, LISTED)
+    assert host.node.address == "10.9.0.77"
+    network.ways = {}
+    assert not host.follow(set(), LISTED), "a host that is cut off keeps its address"
+
+
+def test_a_server_on_the_same_host_does_not_make_it_a_loopback_address(network: Network) -> None:
+    host = Host(AgentSettings(node="h1", servers=SERVERS), "id", ())
+    network.ways = {"127.0.0.1:1": "127.0.0.1", "10.9.0.1:1": "10.9.0.1", "10.9.0.2:1": "10.9.0.1"}
+    assert host.follow({"127.0.0.1:1"}, LISTED)
+    assert host.node.address == "10.9.0.1"
+
+
+def test_if_all_servers_are_on_this_host_its_default_interface_counts(network: Network) -> None:
+    host = Host(AgentSettings(node="h1", servers=SERVERS), "id", ())
+    network.ways = {"127.0.0.1:1": "127.0.0.1"}
+    assert not host.follow({"127.0.0.1:1"}, ["127.0.0.1:1"])
+    network.default = "192.0.2.7"
+    assert host.follow({"127.0.0.1:1"}, ["127.0.0.1:1"])
+    assert host.node.address == "192.0.2.7"
+
+
+def test_an_address_in_the_settings_stays(network: Network) -> None:
+    host = Host(AgentSettings(node="h1", address="192.0.2.1", servers=SERVERS), "id", ())
+    network.ways = {"10.9.0.1:1": "10.9.0.5"}
+    assert not host.follow({"10.9.0.1:1"}, LISTED)
+    assert host.node.address == "192.0.2.1"
+
+
+def test_before_a_server_is_reached_it_is_the_address_towards_those_that_are_known(network: Network) -> None:
+    network.default, network.ways = "10.0.2.15", {"10.9.0.2:1": "10.9.0.5"}
+    assert Host(AgentSettings(node="h1", servers=SERVERS), "id", LISTED).node.address == "10.9.0.5"
+
+
+class _Catalog(FakeCluster):
+    """Has three other nodes with the same address: two with an agent, of which one is alive."""
+
+    async def read(self, query: Query) -> ReadResult:
+        await asyncio.sleep(0)
+        return ReadResult(1, self._answer(query))
+
+    def _answer(self, query: Query) -> QueryResult:
+        nodes = {one: NodeInfo(one, "10.0.2.15", one and f"id-{one}", {}, {}, 1, 1) for one in ("h1", "h2", "dead")}
+        by_hand = NodeInfo("by-hand", "10.0.2.15", "", {}, {}, 1, 1)
+        if isinstance(query, ListNodes):
+            return Nodes((*nodes.values(), by_hand, NodeInfo("h9", "10.0.0.9", "id-h9", {}, {}, 1, 1)))
+        alive = CheckDefinition("serfHealth", "", "critical" if query.node == "dead" else "passing")
+        return Catalog((CatalogEntry(nodes[query.node], (), (CheckInfo(query.node, alive, "", (), 1, 1),)),))
+
+
+async def test_a_host_is_told_who_else_has_its_address(caplog: pytest.LogCaptureFixture) -> None:
+    host = Host(AgentSettings(node="h1", address="10.0.2.15", servers=SERVERS), "id-h1", ())
+    async with running(host.look_for_twins(_Catalog())):
+        host.look_for_twins_soon()
+        await eventually(lambda: "10.0.2.15" in caplog.text)
+    assert "h2 has the address 10.0.2.15 too" in caplog.text
+    assert "dead" not in caplog.text
+    assert "by-hand" not in caplog.text
+
+
+# --- network coordinates, learned from round trips ---
+
+
+def test_distances_come_to_be_round_trips() -> None:
+    """Three servers and agents in two towns, 20 ms apart; each agent measures the way to the servers alone."""
+    chance = random.Random(13)
+    servers = {ServerId(name): town for name, town in (("s1", 0), ("s2", 0), ("s3", 1))}
+    places = {server: ServerPosition(server) for server in servers}
+    agents = [ORIGIN] * 6
+    towns = [0, 0, 0, 1, 1, 1]
+
+    def real(one: int, other: int) -> float:
+        return 0.001 if one == other else 0.020
+
+    for _ in range(800):
+        for number, town in enumerate(towns):
+            server = chance.choice(list(servers))
+            seconds = real(town, servers[server]) * chance.uniform(0.9, 1.1)
+            agents[number] = moved(agents[number], places[server].coordinate, seconds, chance.uniform)
+            places[server].heard(AgentBeat("n", "", "", agents[number], server, int(seconds * 1e6)))
+    near = [round_trip(agents[0], agents[n]) for n in (1, 2)]
+    far = [round_trip(agents[0], agents[n]) for n in (3, 4, 5)]
+    assert max(near) < 0.006
+    assert all(0.012 < way < 0.030 for way in far)
+
+
+def test_nonsense_moves_nobody() -> None:
+    here = Coordinate((0.1,) * 8)
+    for other, seconds in [
+        (Coordinate((0.1,)), 0.1),
+        (Coordinate(height=math.nan), 0.1),
+        (ORIGIN, 0.0),
+        (ORIGIN, 60.0),
+    ]:
+        assert moved(here, other, seconds, random.uniform) is here
+    server = ServerPosition(ServerId("s1"))
+    server.heard(AgentBeat("n", "", "", here, "s2", 1000))
+    server.heard(AgentBeat("n"))
+    assert server.coordinate is ORIGIN
+
+
+async def test_the_catalog_is_told_seldom_and_only_of_moves() -> None:
+    cluster = FakeCluster()
+    now = 100.0
+    position = Position("n1", cluster, lambda: now)
+    await position.report(1.0)
+    assert cluster.commands == []
+    for _ in range(20):
+        position.answered(BeatTaken(1000, "s1", ORIGIN), 0.010)
+    beat = position.added_to(AgentBeat("n1"))
+    assert (beat.node, beat.measured_server, beat.round_trip_us) == ("n1", "s1", 10_000)
+    await position.report(1.0)
+    assert cluster.commands == []
+    now += 15.0
+    await position.report(1.0)
+    assert cluster.commands == [UpdateCoordinates((("n1", beat.coordinate or ORIGIN),))]
+    for _ in range(20):
+        position.answered(BeatTaken(1000, "s1", ORIGIN), 0.100)
+    await position.report(1.0)
+    now += LEAST_PAUSE_S
+    cluster.fault = lambda thing: ConflictError("not until every server has been upgraded")
+    await position.report(1.0)
+    assert len(cluster.commands) == 1
+    cluster.up()
+    for _ in range(2):
+        now += LEAST_PAUSE_S
+        await position.report(1.0)
+    assert len(cluster.commands) == 2
+
+
+async def test_a_server_of_the_released_version_tells_no_place() -> None:
+    position = Position("n1", FakeCluster())
+    position.answered(BeatTaken(1000), 0.010)
+    assert position.added_to(AgentBeat("n1")) == AgentBeat("n1", coordinate=ORIGIN)

@@ -1,0 +1,314 @@
+"""The program itself, in a process of its own: exit codes, restarts, signals, and life without any server."""
+
+import contextlib
+import hashlib
+import http.client
+import json
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any, cast
+
+import dns.message
+import dns.query
+import dns.rcode
+import pytest
+
+from coordd.client import Client, request_types
+from coordd.messages.client import Body, InfoRequest, ReplyBody
+from coordd.messages.command import ServiceDefinition
+from coordd.messages.local import (
+    CheckSpec,
+    DeregisterService,
+    ListLocalChecks,
+    ListLocalServices,
+    LocalBody,
+    RegisterService,
+    SetMaintenance,
+    UpdateTtlCheck,
+)
+from coordd.transport.security import generate
+from coordd_agent.main import main
+from tests.support import fork_server
+from tests.support.ports import own_ports
+from tests.support.unread import full_pipe
+
+HOST = "127.0.0.1"
+START_S = 60.0
+WEB = ServiceDefinition("web", "web", port=80)
+
+
+def wait_for(condition: Callable[[], bool], within_s: float = START_S) -> None:
+    deadline = time.monotonic() + within_s
+    while not condition():
+        assert time.monotonic() < deadline, "condition did not come to hold in time"
+        time.sleep(0.02)
+
+
+class Agent:
+    """A configuration and the process that runs with it."""
+
+    first = ""
+    """Python code that runs before the program."""
+
+    def __init__(self, folder: Path, port: int, servers_port: int, extra: str = "") -> None:
+        self.folder, self.port = folder, port
+        self.config = folder / "agent.toml"
+        self.log = folder / "log"
+        self.socket = folder / "agent.sock"
+        (folder / "services.d").mkdir()
+        self.config.write_text(
+            f'node = "h1"\naddress = "{HOST}"\ndata_dir = "data"\nlocal_socket = "agent.sock"\n'
+            f'services_dir = "services.d"\n{extra}\n'
+            f"[[servers]]\naddress = \"{HOST}:{servers_port}\"\npublic_key = '''{generate().public}'''\n"
+            f'[http]\naddress = ""\n[dns]\naddress = "{HOST}:{port}"\nmax_wait_ms = 200\n'
+        )
+
+    @property
+    def options(self) -> list[str]:
+        return ["--config", str(self.config), "--log-format", "json"]
+
+    def command(self) -> list[str]:
+        return [sys.executable, "-m", "coordd_agent.main", *self.options]
+
+    def start(self, log: int) -> "subprocess.Popen[bytes] | fork_server.Program":
+        return fork_server.start("coordd-agent", self.options, stderr=log, first=self.first)
+
+    def fail(self) -> tuple[int, str]:
+        """Exit code and last log line of a start that can't succeed."""
+        done = fork_server.run("coordd-agent", self.options, timeout=START_S)
+        return done.returncode, json.loads(done.stderr.splitlines()[-1])["event"]
+
+    @contextlib.contextmanager
+    def running(self) -> Iterator["subprocess.Popen[bytes] | fork_server.Program"]:
+        with self.log.open("wb") as log:
+            process = self.start(log.fileno())
+        try:
+            wait_for(lambda: process.poll() is not None or any(line["event"] == "ready" for line in self.lines()))
+            assert process.poll() is None, self.log.read_text()
+            yield process
+        finally:
+            process.kill()
+            process.wait()
+
+    def lines(self) -> list[dict[str, Any]]:
+        """Without one that is being written."""
+        return [json.loads(line) for line in self.log.read_text().splitlines(keepends=True) if line.endswith("}\n")]
+
+    def ask(self, body: Body | LocalBody) -> ReplyBody:
+        with Client(agent=f"ipc://{self.socket}", timeout=60) as client:
+            return client.ask(request_types.request(cast(Body, body)))
+
+    def checks(self) -> dict[str, str]:
+        reply = self.ask(ListLocalChecks())
+        return {one.check.id: one.check.status for one in reply.value.checks}
+
+    def services(self) -> set[str]:
+        reply = self.ask(ListLocalServices())
+        return {one.service.id for one in reply.value.entries[0].services}
+
+    def figures(self) -> dict[str, Any]:
+        return self.ask(InfoRequest()).figures
+
+
+@pytest.fixture
+def agent(tmp_path: Path) -> Agent:
+    port, nobodys_port = own_ports(2)
+    return Agent(tmp_path, port, nobodys_port)
+
+
+def digest(folder: Path) -> dict[str, str]:
+    files = sorted(path for path in folder.rglob("*") if path.is_file())
+    return {str(path.relative_to(folder)): hashlib.sha256(path.read_bytes()).hexdigest() for path in files}
+
+
+def test_dns_and_http_are_answered_at_all_their_addresses(agent: Agent) -> None:
+    (port,) = own_ports(1)
+    text = agent.config.read_text().replace('[http]\naddress = ""', f'[http]\naddress = "{HOST}:{port}"')
+    text = text.replace(
+        "[dns]", f'more_addresses = ["127.0.0.2:{port}"]\n[dns]\nmore_addresses = ["127.0.0.2:{agent.port}"]'
+    )
+    agent.config.write_text(text)
+    with agent.running():
+        query = dns.message.make_query("web.service.coord", "A")
+        for host in (HOST, "127.0.0.2"):
+            assert dns.query.udp(query, host, port=agent.port, timeout=60).rcode() == dns.rcode.SERVFAIL
+            connection = http.client.HTTPConnection(host, port, timeout=60)
+            connection.request("GET", "/v1/status/leader")
+            assert connection.getresponse().status == 500  # there is none
+            connection.close()
+        assert agent.figures()["dns_address"] == f"{HOST}:{agent.port}"
+
+
+def test_life_without_servers(agent: Agent) -> None:
+    with agent.running() as process:
+        query = dns.message.make_query("web.service.coord", "A")
+        assert dns.query.udp(query, HOST, port=agent.port, timeout=60).rcode() == dns.rcode.SERVFAIL
+        assert dns.query.tcp(query, HOST, port=agent.port, timeout=60).rcode() == dns.rcode.SERVFAIL
+        reply = agent.ask(
+            RegisterService(WEB, (CheckSpec(ttl_ms=600_000), CheckSpec(tcp=f"{HOST}:{agent.port}", interval_ms=100)))
+        )
+        assert reply.index == 0
+        assert reply.text
+        agent.ask(UpdateTtlCheck("service:web", "passing", "fine"))
+        wait_for(lambda: agent.checks() == {"service:web": "passing", "service:web:2": "passing"})
+        agent.ask(SetMaintenance("web", "new disk"))
+        assert agent.checks()["_service_maintenance:web"] == "critical"
+        agent.ask(SetMaintenance("web"))
+        wait_for(lambda: agent.checks() == {"service:web": "passing", "service:web:2": "passing"})
+        figures = agent.figures()
+        assert figures["kind"] == "agent"
+        assert figures["dns_address"] == f"{HOST}:{agent.port}"
+        assert figures["servers_connected"] is False
+        assert figures["dns_servfail"] == 2
+        assert figures["memory_bytes"] < 80 * 1024 * 1024
+        process.send_signal(signal.SIGTERM)
+        assert process.wait(timeout=START_S) == 0
+    assert not agent.socket.exists()
+    assert not [line for line in agent.lines() if line["level"] == "error"]
+
+
+def test_a_log_that_nobody_reads_stops_nothing(agent: Agent) -> None:
+    with full_pipe() as (_, writing):
+        process = subprocess.Popen(agent.command(), stderr=writing)
+        try:
+            wait_for(agent.socket.exists)
+            for _ in range(3):
+                process.send_signal(signal.SIGHUP)
+                agent.ask(RegisterService(WEB, ()))
+            assert agent.services() == {"web"}
+            process.send_signal(signal.SIGTERM)
+            assert process.wait(timeout=START_S) == 0
+        finally:
+            process.kill()
+            process.wait()
+
+
+def test_registrations_survive_a_kill(agent: Agent) -> None:
+    with agent.running() as process:
+        agent.ask(RegisterService(WEB, (CheckSpec(ttl_ms=600_000),)))
+        agent.ask(RegisterService(ServiceDefinition("db", "db"), ()))
+        agent.ask(DeregisterService("db"))
+        agent.ask(UpdateTtlCheck("service:web", "warning", "so so"))
+        saved = agent.folder / "data" / "ttl-reports.json"
+        wait_for(lambda: saved.exists() and b"so so" in saved.read_bytes())
+        node_id = (agent.folder / "data" / "node-id").read_text()
+        process.kill()
+        process.wait()
+    with agent.running():
+        assert agent.services() == {"web"}
+        assert agent.checks() == {"service:web": "warning"}
+        assert (agent.folder / "data" / "node-id").read_text() == node_id
+
+
+def test_sighup_reads_service_files_and_keeps_what_is_good(agent: Agent) -> None:
+    file = agent.folder / "services.d" / "web.toml"
+    with agent.running() as process:
+        file.write_text('[[services]]\nname = "web"\n')
+        process.send_signal(signal.SIGHUP)
+        wait_for(lambda: agent.services() == {"web"})
+        file.write_text('[[services]]\nname = "other"\nprot = 1\n')
+        process.send_signal(signal.SIGHUP)
+        wait_for(lambda: any("not reloaded" in line["event"] for line in agent.lines()))
+        assert agent.services() == {"web"}
+        file.unlink()
+        process.send_signal(signal.SIGHUP)
+        wait_for(lambda: agent.services() == set())
+
+
+def test_sighup_lets_dns_use_its_settings(agent: Agent) -> None:
+    def ttl() -> int:
+        query = dns.message.make_query("0a000001.addr.coord", "A")
+        return dns.query.udp(query, HOST, port=agent.port, timeout=60).answer[0].ttl
+
+    started = agent.config.read_text()
+    with agent.running() as process:
+        assert ttl() == 0
+        agent.config.write_text(f"{started}node_ttl_s = 7\n".replace('node = "h1"', 'node = "h2"'))
+        process.send_signal(signal.SIGHUP)
+        wait_for(lambda: ttl() == 7)
+        restart = "changed in the file, but used only after a restart: node"
+        wait_for(lambda: any((line["level"], line["event"]) == ("warning", restart) for line in agent.lines()))
+        agent.config.write_text(f"{started}node_ttl_s = -1\n")
+        process.send_signal(signal.SIGHUP)
+        wait_for(lambda: any("not reloaded" in line["event"] for line in agent.lines()))
+        assert ttl() == 7
+        agent.config.write_text(f"{started}node_ttl_s = 8\n[audit]\nfile = 'none/audit.log'\n")  # it would not start
+        process.send_signal(signal.SIGHUP)
+        wait_for(lambda: any("audit.file" in line["event"] for line in agent.lines()))
+        assert ttl() == 7
+
+
+def test_a_second_agent_is_told_what_is_in_use(agent: Agent, tmp_path: Path) -> None:
+    with agent.running():
+        code, sentence = agent.fail()
+        assert (code, sentence) == (4, f"dns.address {HOST}:{agent.port} can't be used: address already in use")
+        text = agent.config.read_text()
+        agent.config.write_text(text.replace(f"{HOST}:{agent.port}", f"{HOST}:{own_ports(1)[0]}"))
+        before = digest(tmp_path / "data")
+        assert agent.fail() == (4, f"data folder {tmp_path / 'data'} belongs to another running agent")
+        assert digest(tmp_path / "data") == before
+        agent.config.write_text(agent.config.read_text().replace('"data"', '"data2"'))
+        code, sentence = agent.fail()
+        assert code == 4
+        assert str(agent.socket) in sentence
+
+
+@pytest.mark.parametrize(
+    ("change", "code", "complaint"),
+    [
+        (("node =", "nod ="), 2, "nod is not a known setting; the nearest is node"),
+        (('services_dir = "services.d"', 'services_dir = "gone"'), 2, "can't be read: no such file or directory"),
+        (('services_dir = "services.d"', 'token_file = "gone"'), 2, "token_file"),
+        (("public_key = '''", "public_key = '''x"), 2, "servers[0].public_key"),
+    ],
+)
+def test_wrong_configuration(agent: Agent, change: tuple[str, str], code: int, complaint: str) -> None:
+    agent.config.write_text(agent.config.read_text().replace(*change))
+    ended, sentence = agent.fail()
+    assert ended == code
+    assert complaint in sentence
+    assert not (agent.folder / "data").exists()
+
+
+def test_damaged_registrations_are_left_as_they_are(agent: Agent) -> None:
+    data = agent.folder / "data"
+    data.mkdir()
+    (data / "services.json").write_text("{")
+    (data / "node-id").write_text("id")
+    (data / "lock").touch()
+    before = digest(data)
+    code, sentence = agent.fail()
+    assert code == 3
+    assert "can't be read" in sentence
+    assert digest(data) == before
+
+
+@pytest.mark.needs("root")
+def test_no_permission(agent: Agent) -> None:
+    with tempfile.TemporaryDirectory() as name:
+        # pytest's own folders may be entered by nobody else.
+        Path(name).chmod(0o755)
+        data = Path(name) / "data"
+        data.mkdir(mode=0o700)
+        config = Path(name) / "agent.toml"
+        text = agent.config.read_text().replace('"data"', f'"{data}"')
+        config.write_text(text.replace('services_dir = "services.d"\n', ""))
+        # The interpreter may lie where nobody else may look, so what it needs is loaded first.
+        loaded = "import os, shutil, sys, coordd_agent.agent, uvloop; from coordd_agent.main import main; "
+        code = loaded + "os.setuid(65534); sys.exit(main())"
+        command = [sys.executable, "-c", code, "--config", str(config)]
+        done = subprocess.run(command, capture_output=True, text=True, timeout=START_S, check=False)
+    assert done.returncode == 3, done.stderr
+    assert f"data folder {data} can't be used: permission denied" in done.stderr
+
+
+def test_the_version_is_said(capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit) as ended:
+        main(["--version"])
+    assert ended.value.code == 0
+    assert capsys.readouterr().out.startswith("coordd-agent ")

@@ -1,0 +1,217 @@
+"""A backup and the entries behind it give the state of every moment, exactly."""
+
+import io
+from collections.abc import Iterator
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from coordd.backups.archive_file import Archive, ArchiveWriter, read
+from coordd.backups.log_file import BackupLog, Start, log_of
+from coordd.backups.point_in_time import Moment, newest_before, state_at
+from coordd.errors import InvalidError, NotFoundError, UnsupportedError
+from coordd.messages import levels
+from coordd.messages.command import KvPut, encode
+from coordd.messages.entry import NOOP_ENTRY, CommandHeader, encode_command
+from coordd.state.backups.loading import load
+from coordd.state.machine import Machine
+from tests.unit.state import recording
+from tests.unit.state.backups.exported import export_of
+
+
+def saved(machine: Machine, file: Path, *, whole: bool = True, ahead: int = 0) -> Archive:
+    """`ahead`: by how much the leader's clock is."""
+    writer, export = ArchiveWriter(io.BytesIO()), export_of(machine, whole=whole)
+    while portion := export.next():
+        writer.add(portion, other=export.other)
+    export.close()
+    with file.open("wb") as out:
+        writer.finish(msgspec.structs.replace(export.info, time=export.info.time + ahead), out)
+    return read(io.BytesIO(file.read_bytes()), io.BytesIO())
+
+
+def test_a_loaded_state_goes_on_as_the_one_that_was_saved(tmp_path: Path) -> None:
+    """With every kind of command, registered clients and locks among them."""
+    recorded = recording.load(recording.file_of(levels.SUPPORTED))
+    entries = [(line.term, bytes.fromhex(line.entry)) for line in recorded]
+    machine = Machine.open(":memory:")
+    for cut in range(20, len(entries), len(entries) // 6):
+        machine.apply(machine.applied + 1, entries[machine.applied : cut])
+        archive = saved(machine, tmp_path / "a.snap")
+        loaded = load(tmp_path / f"{cut}.db", archive.portions(others=True))
+        assert f"{loaded.digest:032x}" == recorded[cut - 1].digest
+        loaded.apply(cut + 1, entries[cut:])
+        assert f"{loaded.digest:032x}" == recorded[-1].digest
+        loaded.close()
+    machine.close()
+
+
+def put(value: bytes, time: int) -> tuple[int, bytes]:
+    return 1, encode_command(CommandHeader(time, 0, 0, 0), encode(KvPut("a", value)))
+
+
+LOG = [put(b"1", 100), put(b"2", 200), (1, NOOP_ENTRY), put(b"3", 300), put(b"4", 300), put(b"5", 500)]
+
+
+@pytest.fixture
+def machine() -> Iterator[Machine]:
+    """Behind the first entry."""
+    machine = Machine.open(":memory:")
+    machine.apply(1, LOG[:1])
+    yield machine
+    machine.close()
+
+
+@pytest.fixture
+def backup(machine: Machine, tmp_path: Path) -> Path:
+    """Of the state behind the first entry, with all further ones beside it."""
+    file = tmp_path / "a.snap"
+    saved(machine, file)
+    log = BackupLog(log_of(file), Start(1, 1, "c1"))
+    log.append(LOG[1:3], 0)
+    log.append(LOG[3:], 0)
+    log.close()
+    return file
+
+
+def value_at(moment: Moment, backup: Path, folder: Path) -> tuple[int, bytes]:
+    work = folder / "work"
+    work.mkdir()
+    archive = read(io.BytesIO(backup.read_bytes()), io.BytesIO())
+    found = state_at(moment, backup, archive, work, io.BytesIO())
+    [(_, value)] = found.values()
+    assert set(found.meta.rows) == {"kv"}
+    return found.meta.index, value
+
+
+@pytest.mark.parametrize(
+    ("moment", "index", "value"),
+    [
+        (Moment(index=1), 1, b"1"),
+        (Moment(index=2), 2, b"2"),
+        (Moment(index=6), 6, b"5"),
+        (Moment(time=100), 1, b"1"),
+        (Moment(time=199), 1, b"1"),
+        (Moment(time=200), 3, b"2"),
+        (Moment(time=300), 5, b"4"),
+        (Moment(time=499), 5, b"4"),
+    ],
+)
+def test_a_moment_has_what_was_written_before_and_nothing_later(
+    backup: Path, tmp_path: Path, moment: Moment, index: int, value: bytes
+) -> None:
+    assert value_at(moment, backup, tmp_path) == (index, value)
+
+
+SECOND = 10**9
+HOUR = 3600 * SECOND
+
+
+@pytest.mark.parametrize("ahead", [HOUR, -HOUR])
+def test_a_clock_that_was_wrong_for_a_while_changes_nothing(machine: Machine, tmp_path: Path, ahead: int) -> None:
+    """Neither is what was written since missing, nor is there too much."""
+    file = tmp_path / "a.snap"
+    saved(machine, file)
+    log = BackupLog(log_of(file), Start(1, 1, "c1"))
+    for number, lag in enumerate((0, ahead, ahead, 0, 0), start=2):
+        log.append([put(b"%d" % number, number * 10 * SECOND)], lag)
+    log.close()
+    for number in range(2, 6):
+        (folder := tmp_path / str(number)).mkdir()
+        assert value_at(Moment(time=number * 10 * SECOND), file, folder) == (number, b"%d" % number)
+
+
+@pytest.mark.parametrize(
+    ("lags", "unknown"),
+    [
+        ((0, 0, HOUR), (40 * SECOND, HOUR)),  # it is ahead now, or was behind all the time
+        ((-HOUR,), (20 * SECOND - HOUR, -SECOND)),
+        ((0, HOUR, 0, -HOUR), (50 * SECOND - HOUR, 39 * SECOND)),
+    ],
+)
+def test_a_time_over_which_a_clock_has_jumped_is_refused(
+    machine: Machine, tmp_path: Path, lags: tuple[int, ...], unknown: tuple[int, int]
+) -> None:
+    file = tmp_path / "a.snap"
+    saved(machine, file)
+    log = BackupLog(log_of(file), Start(1, 1, "c1"))
+    for number, lag in enumerate(lags, start=2):
+        log.append([put(b"%d" % number, number * 10 * SECOND)], lag)
+    log.close()
+    for number, time in enumerate(unknown):
+        (folder := tmp_path / str(number)).mkdir()
+        with pytest.raises(InvalidError, match=r"clock jumped behind index .* name an index"):
+            value_at(Moment(time=time), file, folder)
+
+
+def test_a_backup_that_was_made_while_a_clock_was_ahead_is_gone_on_from(machine: Machine, tmp_path: Path) -> None:
+    """The log before it shows that it is not from after the moment."""
+    first, second = tmp_path / "a.snap", tmp_path / "b.snap"
+    saved(machine, first)
+    entries = [put(b"%d" % number, number * 10 * SECOND) for number in range(2, 5)]
+    log = BackupLog(log_of(first), Start(1, 1, "c1"))
+    log.append(entries[:1], 0)
+    machine.apply(2, entries[:1])
+    saved(machine, second, ahead=HOUR)
+    assert newest_before(Moment(time=25 * SECOND), [first, second]) == second
+    assert newest_before(Moment(time=15 * SECOND), [first, second]) == first
+    log.append(entries[1:], 0)
+    log.hand_over(log_of(second), Start(2, 1, "c1")).close()
+    with pytest.raises(InvalidError, match="clock jumped"):
+        value_at(Moment(time=35 * SECOND), second, tmp_path)
+
+
+def test_a_pause_without_a_leader_is_no_jump_of_a_clock(machine: Machine, tmp_path: Path) -> None:
+    file = tmp_path / "a.snap"
+    saved(machine, file)
+    log = BackupLog(log_of(file), Start(1, 1, "c1"))
+    log.append([put(b"2", 10 * SECOND)], 0)
+    log.append([(2, put(b"3", 11 * SECOND)[1])], HOUR)
+    log.close()
+    assert value_at(Moment(time=HOUR // 2), file, tmp_path) == (2, b"2")
+
+
+@pytest.mark.parametrize("moment", [Moment(index=7), Moment(time=500)])
+def test_what_may_have_come_behind_the_end_of_the_log_is_not_guessed(
+    backup: Path, tmp_path: Path, moment: Moment
+) -> None:
+    with pytest.raises(NotFoundError, match="ends at index 6"):
+        value_at(moment, backup, tmp_path)
+
+
+def test_a_damaged_log_gives_nothing(backup: Path, tmp_path: Path) -> None:
+    log = log_of(backup)
+    damaged = bytearray(log.read_bytes())
+    damaged[-1] ^= 1
+    log.write_bytes(damaged)
+    with pytest.raises(InvalidError, match=r"a\.log is damaged"):
+        value_at(Moment(index=6), backup, tmp_path)
+
+
+def test_a_backup_without_all_tables_is_not_rolled_forward(machine: Machine, tmp_path: Path) -> None:
+    saved(machine, tmp_path / "a.snap", whole=False)
+    with pytest.raises(InvalidError, match="--keep"):
+        value_at(Moment(index=2), tmp_path / "a.snap", tmp_path)
+
+
+def test_a_later_feature_level_is_refused_with_a_sentence(
+    machine: Machine, backup: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(levels, "SUPPORTED", 0)
+    with pytest.raises(UnsupportedError, match="feature level 1, this version knows 0"):
+        value_at(Moment(index=2), backup, tmp_path)
+
+
+def test_the_last_backup_before_the_moment_is_taken(machine: Machine, backup: Path, tmp_path: Path) -> None:
+    machine.apply(2, LOG[1:])
+    later = tmp_path / "b.snap"
+    saved(machine, later)
+    both = [backup, later]
+    assert newest_before(Moment(index=5), both) == newest_before(Moment(time=499), both) == backup
+    assert newest_before(Moment(index=6), both) == newest_before(Moment(time=500), both) == later
+    with pytest.raises(NotFoundError, match="no backup from before"):
+        newest_before(Moment(time=99), both)
+    later.write_bytes(b"x")
+    with pytest.raises(InvalidError, match=r"b\.snap"):
+        newest_before(Moment(index=5), both)

@@ -1,0 +1,603 @@
+"""`coordctl import consul` with the folder of `tests/compat/consul_fixtures`, and a state that a real Consul 1.8.7 has saved."""
+
+import io
+import json
+import shlex
+import tarfile
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from typing import Any, TypeAlias
+
+import pytest
+
+from coordd.client.http_client import Tls
+from coordd.errors import ConfigError, ConflictError
+from coordd.messages.prepared_query import PutPreparedQuery
+from coordd.server.settings import ServerSettings
+from coordd.settings.config import describe, load
+from coordd_agent.services.services_files import read_files
+from coordd_agent.settings import AgentSettings
+from coordd_cli.consul import snapshot_file
+from coordd_cli.consul.addresses import Interface, find_address
+from coordd_cli.consul.config_files import read_folders
+from coordd_cli.consul.conversion import DIFFERS, MISSING, TAKEN, Host, convert
+from coordd_cli.consul.output_files import next_steps
+from coordd_cli.consul.settings import SETTINGS, setting_for
+from coordd_cli.consul.snapshot_file import from_file
+from coordd_cli.consul.source_permissions import OldRights
+from coordd_cli.consul.source_state import HIDDEN, Key, OldState, from_http
+from coordd_cli.consul.state_changes import KINDS, Present, changes
+from coordd_cli.consul.transfer import transfer
+from coordd_cli.settings import resolve
+from tests.unit.cli.consul import consul_settings
+from tests.unit.cli.small_cluster import SmallCluster, coordctl
+
+TEAM = Path(__file__).parents[3] / "compat" / "consul_fixtures"
+FOLDERS = [str(TEAM / "consul.d"), str(TEAM / "services")]
+KEY = "C?SDg=U^5YgHYO2yyVD=iE2WI3uY^?>fIOxeE+0x"
+Run: TypeAlias = Callable[..., dict[str, Any]]
+SERVER = f"10.0.0.1:8311@{KEY}"
+
+
+@pytest.fixture
+def run(environment: dict[str, str]) -> Run:
+    def run(*arguments: str, **more: str) -> dict[str, Any]:
+        done = coordctl("import", "consul", *arguments, "-o", "json", environment=environment | more)
+        assert done.returncode == 0, done.stderr
+        found: dict[str, Any] = json.loads(done.stdout)
+        return found
+
+    return run
+
+
+def converted(settings: Mapping[str, Any], **host: Any) -> Any:
+    return convert(settings, Host("h1", lambda text: text or "10.0.0.5", **host))
+
+
+def test_the_table_names_settings_that_exist_and_is_that_of_the_manual() -> None:
+    files = {"agent": AgentSettings, "server": ServerSettings}
+    known = {f"{file}.{row.key}" for file, table in files.items() for row in describe(table)}
+    assert {one.here for one in SETTINGS if one.here} - known == {"agent.tagged_addresses.wan"}
+    names = [name for one in SETTINGS for name in one.names]
+    assert len(names) == len(set(names))
+    assert all(one.here or one.note for one in SETTINGS)
+    assert consul_settings.current() == consul_settings.PAGE.read_text(encoding="utf-8"), (
+        "python -m tests.unit.cli.consul.consul_settings writes it"
+    )
+
+
+def test_a_teams_folder_becomes_files_that_server_and_agent_read(run: Run, tmp_path: Path) -> None:
+    report = run(*FOLDERS, "--out", str(tmp_path), "--encoding", "cp1252")
+    server, agent = load(ServerSettings, tmp_path / "server.toml"), load(AgentSettings, tmp_path / "agent.toml")
+    assert (server.name, server.cluster_name, server.log_level, server.bootstrap) == ("shop-1", "fra1", "warning", True)
+    assert agent.servers[0].public_key == server.servers[0].public_key
+    assert agent.meta == {"rack": "r12", "Owner": "shop team"}
+    assert agent.dns.domains == ("consul", "coord")
+    assert [agent.dns.service_ttl_of(name) for name in ("web", "db")] == [10, 5]
+    assert agent.checks.scripts == "files"
+    files = read_files(agent.services_dir)
+    assert files.faults == {}
+    services = {one.definition.id: one for content in files.contents for one in content.services}
+    assert set(services) == {"web", "pg-main", "pg-replica", "smtp", "imap", "redis"}
+    assert services["redis"].definition.meta == {"note": "für alle"}
+    assert services["imap"].definition.tags == ("größer",)
+    assert services["pg-main"].definition.tagged_addresses["wan"] == ("203.0.113.7", 15432)
+    # Consul registers services of files with the default token, and the node with the agent's.
+    assert {name: one.token[-1] for name, one in services.items()} == dict.fromkeys(services, "2") | {"redis": "3"}
+    assert agent.token_file is not None
+    assert agent.token_file.read_text().strip()[-1] == "1"
+    assert agent.token_file.stat().st_mode & 0o777 == 0o600
+    assert {one["part"] for one in report["settings"]} == {TAKEN, DIFFERS, MISSING}
+    (watch,) = [one["note"] for one in report["settings"] if one["setting"] == "watches"]
+    assert "coordctl watch kv 'shop/*' -- /bin/true 'shop changed'" in watch
+    assert all(one["note"] for one in report["settings"] if one["part"] == MISSING)
+
+
+def test_programs_next_door_get_the_local_address_after_the_import() -> None:
+    """Consul's `translate_wan_addrs` counts only for other datacenters, `dns.wan_addresses` for the agent's own, too."""
+    given = {"translate_wan_addrs": True, "advertise_addr": "10.1.0.9", "advertise_addr_wan": "203.0.113.9"}
+    found = converted(given)
+    assert "wan_addresses" not in found.agent.get("dns", {})
+    assert (found.agent["address"], found.agent["tagged_addresses"]) == ("10.1.0.9", {"wan": "203.0.113.9"})
+    (remark,) = [one for one in found.remarks if one.setting == "translate_wan_addrs"]
+    assert (remark.part, remark.note[:13]) == (MISSING, "nothing to do")
+
+
+def test_done_twice_it_changes_nothing_and_what_people_changed_stays(run: Run, tmp_path: Path) -> None:
+    arguments = (*FOLDERS, "--out", str(tmp_path), "--encoding", "cp1252")
+    assert {one["state"] for one in run(*arguments)["files"]} == {"written"}
+    (tmp_path / "agent.toml").write_text("mine")
+    again = {Path(one["file"]).name: one["state"] for one in run(*arguments)["files"]}
+    assert again.pop("agent.toml").startswith("left alone")
+    assert set(again.values()) == {"unchanged"}
+    assert (tmp_path / "agent.toml").read_text() == "mine"
+
+
+def test_a_dry_run_writes_nothing_and_says_what_would_leave_dns(run: Run, tmp_path: Path) -> None:
+    (tmp_path / "web.json").write_text(
+        '{"service": {"name": "web", "check": {"args": ["/bin/true"], "interval": "1s"}}}'
+    )
+    out = tmp_path / "out"
+    report = run(str(tmp_path), "--out", str(out), "--dry-run", "--server", SERVER)
+    assert not out.exists()
+    ((service, file, reason),) = [one.values() for one in report["leaves_dns"]]
+    assert (service, file) == ("web", "web.json")
+    assert "checks.scripts" in reason
+    (tmp_path / "more.hcl").write_text("enable_local_script_checks = true")
+    assert run(str(tmp_path), "--out", str(out), "--dry-run", "--server", SERVER)["leaves_dns"] == []
+
+
+def test_what_the_agent_would_refuse_is_told_before_it_is_started(run: Run, tmp_path: Path) -> None:
+    (tmp_path / "web.json").write_text('{"service": {"name": "web", "port": "8080"}}')
+    (tmp_path / "tls.hcl").write_text('ports { https = 8501 }\ntls { https { cert_file = "/no/such.pem" } }')
+    options = ("--out", str(tmp_path / "out"), "--dry-run", "--server", SERVER)
+    found = {one["file"]: one["reason"] for one in run(str(tmp_path), *options)["leaves_dns"]}
+    assert found.keys() == {"agent.toml"}
+    assert "/no/such.pem" in found["agent.toml"]
+    (tmp_path / "tls.hcl").unlink()
+    ((service, file, reason),) = [one.values() for one in run(str(tmp_path), *options)["leaves_dns"]]
+    assert (service, file) == ("all of services.d/web.json", "web.json")
+    assert 'port = "8080": must be a whole number' in reason
+
+
+def test_a_program_or_file_that_the_services_user_can_not_use_is_named(run: Run, tmp_path: Path) -> None:
+    program = tmp_path / "check.sh"
+    program.write_text("#!/bin/sh\n")
+    program.chmod(0o700)
+    check = {"name": "a", "args": [str(program)], "interval": "1s"}
+    (tmp_path / "a.json").write_text(
+        json.dumps(
+            {"enable_script_checks": True, "checks": [check, {"name": "b", "args": ["/no/such"], "interval": "1s"}]}
+        )
+    )
+    found = run(str(tmp_path), "--out", str(tmp_path / "out"), "--dry-run", "--server", SERVER)["leaves_dns"]
+    assert [one["service"] for one in found] == ["all of this host"] * 2
+    assert "the user coordd may not" in found[0]["reason"]
+    assert "no such program" in found[1]["reason"]
+
+
+def test_a_host_without_a_server_needs_the_name_of_one(run: Run, environment: dict[str, str], tmp_path: Path) -> None:
+    (tmp_path / "a.hcl").write_text('node_name = "h1"')
+    out = tmp_path / "out"
+    done = coordctl("import", "consul", str(tmp_path), "--out", str(out), environment=environment)
+    assert (done.returncode, out.exists()) == (2, False)
+    assert "--server ADDRESS@KEY" in done.stderr
+    (first,) = run(str(tmp_path), "--out", str(out), "--dry-run")["next"]
+    assert first["command"] == f"coordctl import consul {tmp_path} --server 'ADDRESS@PUBLIC KEY'"
+    (step,) = run(str(tmp_path), "--out", str(out), "--server", SERVER)["next"]
+    assert step["command"].endswith("systemctl enable --now coordd-agent")
+
+
+def test_what_is_to_be_typed_next_names_this_server() -> None:
+    first = converted({"server": True}, public_key=KEY)
+    steps = list(next_steps(first.agent, first.server, KEY, [Path("/etc/consul.d")]))
+    assert [one.command.split()[0] for one in steps] == ["systemctl", "coordctl", "systemctl", "coordctl"]
+    assert steps[-1].command == f"coordctl import consul /etc/consul.d --server '10.0.0.5:8311@{KEY}'"
+    second = converted({"server": True}, public_key=KEY, servers=(("10.0.0.1:8311", KEY),))
+    added = list(next_steps(second.agent, second.server, KEY, []))[1]
+    assert added.where == "on a server of the cluster"
+    assert f"add-peer h1 --raft 10.0.0.5:8310 --client 10.0.0.5:8311 --public-key '{KEY}'" in added.command
+
+
+def test_a_client_of_consul_gets_an_agent_alone_and_a_further_server_joins(tmp_path: Path) -> None:
+    settings: dict[str, Any] = {"node_name": "h_2", "addresses": {"http": "0.0.0.0 unix:///run/x"}}
+    client = converted(settings, servers=(("10.0.0.1:8311", KEY),))
+    assert client.server is None
+    assert client.agent["servers"] == [{"address": "10.0.0.1:8311", "public_key": KEY}]
+    assert client.agent["http"]["address"] == "0.0.0.0:8500"
+    told = {(one.part, one.setting): one.note for one in client.remarks}
+    assert "h-2 here" in told[DIFFERS, "node_name"]
+    assert "names under which other hosts ask" in told[DIFFERS, "addresses.http"]
+    server = converted({**settings, "server": True}, servers=(("10.0.0.1:8311", KEY),), public_key=KEY).server
+    assert server["join"] == {"address": "10.0.0.1:8311", "public_key": KEY}
+    assert "bootstrap" not in server
+
+
+def test_values_that_do_not_fit_are_told_and_others_go_on() -> None:
+    found = converted(
+        {
+            "dns_config": {"udp_answer_limit": 50, "node_ttl": "soon", "only_passing": "true"},
+            "no_such": 1,
+            "advertise_addr": "10.0.0.9",
+        }
+    )
+    assert found.agent["dns"]["udp_answer_limit"] == 8
+    assert found.agent["dns"]["only_passing"] is True
+    assert found.agent["address"] == "10.0.0.9"
+    told = {one.setting: (one.part, one.note) for one in found.remarks}
+    assert told["dns_config.node_ttl"][0] == told["no_such"][0] == MISSING
+    assert converted({"dns_config": {"soa": {"min_ttl": "30s"}}}).remarks[0].note.endswith("30s is no whole number")
+    assert 'invalid duration "soon"' in told["dns_config.node_ttl"][1]
+    assert told["dns_config.udp_answer_limit"][0] == DIFFERS
+
+
+def test_a_service_that_two_files_define_is_told_with_their_names(run: Run, tmp_path: Path) -> None:
+    (tmp_path / "a.json").write_text('{"server": true, "bind_addr": "10.0.0.5"}')
+    for name in ("b.json", "c.json"):
+        (tmp_path / name).write_text('{"service": {"name": "web"}}')
+    (found,) = run(str(tmp_path), "--dry-run", "--out", str(tmp_path / "out"))["leaves_dns"]
+    assert (found["file"], found["reason"]) == ("c.json", "service web is defined in services.d/b.json too")
+
+
+def test_an_empty_setting_is_not_given() -> None:
+    """Templates of settings leave them so, as `"node_name": ""` or null."""
+    empty = {
+        "node_name": None,
+        "datacenter": "",
+        "log_level": "",
+        "dns_config": {"node_ttl": ""},
+        "acl": {"tokens": ""},
+    }
+    assert converted(empty) == converted({})
+
+
+def test_no_limit_of_connections_stays_none() -> None:
+    for number, here in ((0, 1_000_000), (250.0, 250)):
+        found = converted({"limits": {"http_max_conns_per_client": number}})
+        assert found.agent["http"]["connections_per_address"] == here
+
+
+def test_a_datacenter_has_small_letters_as_for_consul() -> None:
+    assert converted({"datacenter": "Paris-1"}).agent["dns"]["datacenter"] == "paris-1"
+
+
+def test_what_is_for_servers_is_not_taken_over_where_there_is_none() -> None:
+    settings = {"log_level": "warn", "node_name": "a"}
+    for server, part in ((True, TAKEN), (False, MISSING)):
+        told = {one.setting: one.part for one in converted({**settings, "server": server}).remarks}
+        assert (told["log_level"], told["node_name"]) == (part, TAKEN)
+
+
+def test_what_a_shell_ran_for_a_watch_is_run_by_one() -> None:
+    lines = ("/bin/handler -v x", "cat >> /tmp/log 2>&1", "echo it's here")
+    watches = [{"type": "key", "key": "a", "handler": line} for line in lines]
+    told = [
+        one.note.partition(" -- ")[2] for one in converted({"watches": watches}).remarks if one.setting == "watches"
+    ]
+    assert [shlex.split(one) for one in told] == [
+        ["/bin/handler", "-v", "x"],
+        *(["sh", "-c", one] for one in lines[1:]),
+    ]
+
+
+def test_a_port_that_the_unit_may_not_take_is_told() -> None:
+    told = [one for one in converted({"ports": {"dns": 53}}).remarks if "CAP_NET_BIND_SERVICE" in one.note]
+    assert [(one.part, one.setting) for one in told] == [(DIFFERS, "ports.dns")]
+
+
+def test_https_takes_its_files_from_either_form() -> None:
+    files = {"cert_file": "/a.pem", "key_file": "/a.key", "ca_file": "/ca.pem", "verify_incoming": True}
+    for tls in ({"tls": {"defaults": files}}, files):
+        assert converted({**tls, "ports": {"https": 8501}}).agent["http"]["tls"] == {
+            "address": "127.0.0.1:8501",
+            "cert_file": "/a.pem",
+            "key_file": "/a.key",
+            "client_ca_file": "/ca.pem",
+        }
+
+
+def test_addresses_are_found_as_consuls_templates_ask() -> None:
+    known = [Interface("lo", "127.0.0.1"), Interface("eth0", "10.0.0.5"), Interface("wg0", "192.168.7.1")]
+    for text, address in {
+        "": "10.0.0.5",
+        "{{ GetPrivateIP }}": "10.0.0.5",
+        '{{ GetInterfaceIP "wg0" }}': "192.168.7.1",
+        '{{ GetPrivateInterfaces | include "network" "192.168.0.0/16" | attr "address" }}': "192.168.7.1",
+        '{{ GetAllInterfaces | include "name" "^wg" | attr "address" }}': "192.168.7.1",
+        '{{ GetPrivateInterfaces | exclude "network" "10.0.0.0/8" | attr "address" }}': "192.168.7.1",
+        '{{ GetPrivateInterfaces | include "network" "0.0.0.0/0" | exclude "name" "eth0|lo" | attr "address" }}': "192.168.7.1",
+        "{{ GetInterfaceIP `wg0` }}": "192.168.7.1",
+        "[fd00::1]": "fd00::1",
+    }.items():
+        assert find_address(text, known) == address
+    docker = [
+        Interface("docker0", "172.17.0.1", "255.255.0.0"),
+        Interface("eth0", "10.0.0.5", "255.255.255.0", is_default=True),
+    ]
+    for text, address in {
+        "": "10.0.0.5",
+        "{{ GetPrivateIP }}": "10.0.0.5",
+        '{{ GetAllInterfaces | sort "size" | attr "address" }}': "172.17.0.1",
+        '{{ GetDefaultInterfaces | attr "Network" }}': "10.0.0.0",
+        '{{ GetAllInterfaces | include "flags" "up" | sort "-name" | limit 1 | join "address" " " }}': "10.0.0.5",
+    }.items():
+        assert find_address(text, docker) == address
+    for text in ("{{ GetPublicIP }}", "{{ Other }}", "host.example"):
+        with pytest.raises(ValueError, match=r"address"):
+            find_address(text, known)
+
+
+def test_a_template_says_where_to_listen_also_beside_another_address() -> None:
+    private = "{{ GetPrivateIP }}"
+
+    def listens(client_addr: str) -> Any:
+        host = Host("h1", lambda text: "10.0.0.5" if text in ("", private) else text)
+        http, dns = (convert({"client_addr": client_addr}, host).agent[key] for key in ("http", "dns"))
+        places = [http["address"], *http.get("more_addresses", ())]
+        assert [dns["address"], *dns.get("more_addresses", ())] == [one.replace(":8500", ":8600") for one in places]
+        return places
+
+    assert listens(private) == ["10.0.0.5:8500"]
+    assert listens(f"{private} 127.0.0.1") == ["10.0.0.5:8500", "127.0.0.1:8500"]
+    assert listens(f"127.0.0.1 {private} 10.0.0.5") == ["127.0.0.1:8500", "10.0.0.5:8500"]
+    assert listens("127.0.0.1 0.0.0.0") == ["0.0.0.0:8500"]
+    assert listens("unix:///run/consul.sock 127.0.0.2") == ["127.0.0.2:8500"]
+
+
+@pytest.mark.parametrize(
+    "settings", [{"addresses": {"http": "unix:///run/consul.sock"}}, {"ports": {"http": 0}}, {"ports": {"http": -1}}]
+)
+def test_what_consul_keeps_closed_stays_closed(settings: dict[str, Any]) -> None:
+    for client_addr in ("", "0.0.0.0"):
+        assert converted({"client_addr": client_addr, **settings}).agent["http"] == {"address": ""}
+
+
+def test_a_folder_of_authorities_becomes_a_file(run: Run, tmp_path: Path) -> None:
+    folder = tmp_path / "ca"
+    folder.mkdir()
+    for name in ("b", "a"):
+        (folder / f"{name}.pem").write_text(f"-- {name} --\n")
+    given = {"server": True, "ca_path": str(folder), "verify_incoming": True, "ports": {"https": 8501}}
+    (tmp_path / "a.json").write_text(json.dumps(given))
+    run(str(tmp_path / "a.json"), "--out", str(tmp_path / "out"), "--address", "10.0.0.5")
+    assert (
+        load(AgentSettings, tmp_path / "out" / "agent.toml").http.tls.client_ca_file.read_text() == "-- a --\n-- b --\n"
+    )
+    assert converted(given).agent["http"]["tls"]["client_ca_file"] == "client-ca.pem"
+
+
+def test_a_host_whose_address_can_not_be_found_is_told_what_to_say(environment: dict[str, str], tmp_path: Path) -> None:
+    (tmp_path / "a.json").write_text('{"server": true, "bind_addr": "no.address"}')
+    done = coordctl(
+        "import", "consul", str(tmp_path), "--out", str(tmp_path), "--address", "10.0.0.7", environment=environment
+    )
+    assert (done.returncode, load(AgentSettings, tmp_path / "agent.toml").address) == (0, "10.0.0.7"), done.stderr
+    assert "it is no IP address" in done.stdout
+    with pytest.raises(ValueError, match="--address"):
+        convert({}, Host("h1", lambda text: find_address(text, [Interface("lo", "127.0.0.1")])))
+
+
+def test_files_are_read_in_consuls_order_and_merged_by_its_rules(tmp_path: Path) -> None:
+    (tmp_path / "a.hcl").write_text(
+        'node_name = "first"\nretry_join = ["1"]\nports { http = 1 }\nports { dns = 2 }\nwatches { type = "key" }'
+    )
+    (tmp_path / "b.json").write_text(
+        '{"Node_Name": "second", "retry_join": ["2"], "ports": [{"http": 3}], "watches": [{"type": "nodes"}]}'
+    )
+    (tmp_path / "c.txt").write_text("not read")
+    (tmp_path / "inner").mkdir()
+    (tmp_path / "inner" / "d.json").write_text("{}")
+    found = read_folders([tmp_path])
+    assert found.settings == {
+        "node_name": "second",
+        "retry_join": ["1", "2"],
+        "ports": {"http": 3, "dns": 2},
+        "watches": [{"type": "key"}, {"type": "nodes"}],
+    }
+    assert len(found.left_out) == 1
+    assert "inner" in found.left_out[0]
+
+
+def test_tokens_that_consul_was_given_by_command_are_taken_over(tmp_path: Path) -> None:
+    kept = tmp_path / "acl-tokens.json"
+    acl = 'acl { enabled = true, enable_token_persistence = true, tokens { agent = "old", dns = "d" } }'
+    (tmp_path / "a.hcl").write_text(f'data_dir = "{tmp_path}"\n{acl}')
+
+    def tokens() -> dict[str, str]:
+        secrets: dict[str, str] = converted(read_folders([tmp_path / "a.hcl"]).settings).secrets
+        return secrets
+
+    assert tokens() == {"agent.token": "old", "dns.token": "d"}
+    kept.write_text('{"agent": "new", "default": "", "replication": "r"}')
+    assert tokens() == {"agent.token": "new", "dns.token": "d"}
+    kept.write_text("[")
+    assert tokens()["agent.token"] == "old"
+    assert "acl-tokens.json can't be read" in read_folders([tmp_path / "a.hcl"]).left_out[0]
+
+
+def test_a_file_that_can_not_be_read_is_named_with_its_place(tmp_path: Path) -> None:
+    (tmp_path / "a.json").write_text('{"node_name": }')
+    with pytest.raises(ConfigError, match=r"a\.json: .*line 1"):
+        read_folders([tmp_path])
+    with pytest.raises(ConfigError, match=r"cache\.hcl: .* line 5 .*--encoding cp1252"):
+        read_folders([TEAM / "services"])
+
+
+@pytest.mark.parametrize(
+    "name", ["dns_config.soa.min_ttl", "acl.tokens.agent", "telemetry.statsd_address", "ports.grpc"]
+)
+def test_a_setting_is_found_by_the_longest_name_that_the_table_has(name: str) -> None:
+    found = setting_for(name)
+    assert found is not None
+    assert any(name == one or name.startswith(f"{one}.") for one in found.names)
+
+
+# --- the state ------------------------------------------------------------------------------------------------------------
+
+MANAGEMENT, TEAM_TOKEN = "b3a1f0c2-5d64-4e0f-9c4e-2f1a7d9e6b10", "6f2a1c55-0d3e-4f6b-8a67-90f4f5a1c001"
+SNAPSHOT = TEAM / "state.snap"
+
+
+def test_a_snapshot_of_a_real_consul_is_taken_over_once(
+    run: Run, server: SmallCluster, environment: dict[str, str]
+) -> None:
+    def ask(*arguments: str, token: str = MANAGEMENT) -> str:
+        done = coordctl(*server.option, *arguments, environment=environment | {"COORD_TOKEN": token})
+        return done.stdout if done.returncode == 0 else done.stderr
+
+    dry = run(*server.option, "--from", str(SNAPSHOT), "--dry-run")
+    assert ask("kv", "list", "--keys", token="").split() == ["KEY"]
+    first = run(*server.option, "--from", str(SNAPSHOT))
+    expected = {"policies": 1, "roles": 1, "tokens": 3, "keys": 4, "external nodes": 1, "prepared queries": 2}
+    assert {one["kind"]: one["new"] for one in dry["state"]} == expected
+    # Access control begins with the old token of management.
+    assert {one["kind"]: one["new"] + one["the same"] for one in first["state"]} == expected
+    assert first["refused"] == [{"kind": "sessions", "name": "all 1", "reason": "they are not taken over"}]
+    assert ask("kv", "get", "app/ü") == "ß"
+    assert json.loads(ask("kv", "get", "app/b", "-o", "json"))["flags"] == 7
+    (instance,) = json.loads(ask("services", "list", "pg", "-o", "json", token=TEAM_TOKEN))
+    assert (instance["node"], instance["port"], instance["status"]) == ("ext1", 5432, "passing")
+    again = run(*server.option, "--from", str(SNAPSHOT))
+    assert {one["kind"]: one["the same"] for one in again["state"]} == expected
+    ask("kv", "put", "app/a", "other")
+    assert [one["changed"] for one in run(*server.option, "--from", str(SNAPSHOT))["state"]] == [0, 0, 0, 1, 0, 0]
+
+
+def test_access_control_does_not_vanish_without_a_token_of_management(
+    server: SmallCluster, environment: dict[str, str]
+) -> None:
+    """One that ends soon must not become the first one here, which lasts."""
+    old = from_file(SNAPSHOT)
+    rights = OldRights(old)
+    manager = rights.manager()
+    assert manager is not None
+    manager["ExpirationTime"] = "2100-01-01T00:00:00+00:00"
+    assert rights.manager() is rights.manager(MANAGEMENT) is None
+    resolved = resolve({"servers": [server.option[1]]}, environment, Path("/none"), Path("/none"))
+    with pytest.raises(ConflictError, match="acl bootstrap"):
+        list(transfer(old, resolved, "", dry_run=False))
+    done = coordctl(*server.option, "kv", "list", "--keys", environment=environment)
+    assert done.stdout.split() == ["KEY"]
+
+
+def test_what_belongs_to_peers_is_left_to_them() -> None:
+    node = {"Datacenter": "dc1", "Node": "far", "Address": "10.9.0.1", "Service": None, "Check": None}
+    state, nodes = OldState(), dict[str, Any]()
+    snapshot_file._add(0, {**node, "PeerName": "other"}, state, nodes)
+    snapshot_file._add(0, {**node, "Node": "own", "PeerName": ""}, state, nodes)
+    assert (list(nodes), state.left) == (["own"], {"records of peers": 1})
+
+
+def test_the_rights_of_the_old_tokens_tell_which_services_would_leave_dns(run: Run, tmp_path: Path) -> None:
+    (tmp_path / "a.json").write_text(
+        json.dumps(
+            {
+                "node_name": "h1",
+                "server": True,
+                "acl": {"tokens": {"agent": TEAM_TOKEN}},
+                "services": [{"name": "web"}, {"name": "other"}, {"name": "third", "token": MANAGEMENT}],
+            }
+        )
+    )
+    # The cluster is not there yet.
+    found = run(str(tmp_path), "--from", str(SNAPSHOT), "--dry-run", "--out", str(tmp_path / "out"))["leaves_dns"]
+    assert [one["service"] for one in found] == ["all of this host", "other"]
+    assert "may not register the node h1" in found[0]["reason"]
+
+
+def test_a_file_that_is_no_snapshot_or_a_damaged_one_is_refused(tmp_path: Path) -> None:
+    (tmp_path / "no").write_text("x")
+    with pytest.raises(ConfigError, match="can't be read as a file of `consul snapshot save`"):
+        from_file(tmp_path / "no")
+    with tarfile.open(tmp_path / "ours", "w:gz") as new:
+        for name, content in {"meta.json": b'{"Format": "coordd-1"}', "state.bin": b"", "SHA256SUMS": b""}.items():
+            about = tarfile.TarInfo(name)
+            about.size = len(content)
+            new.addfile(about, io.BytesIO(content))
+    with pytest.raises(ConfigError, match="coordctl backup restore"):
+        from_file(tmp_path / "ours")
+    with tarfile.open(SNAPSHOT) as old, tarfile.open(tmp_path / "changed", "w:gz") as new:
+        for one in old:
+            content = old.extractfile(one).read()  # type: ignore[union-attr]
+            if one.name == "state.bin":
+                content = content.replace(b"app/a", b"app/x")
+            new.addfile(one, io.BytesIO(content))
+    with pytest.raises(ConfigError, match="damaged"):
+        from_file(tmp_path / "changed")
+
+
+def token(**more: Any) -> dict[str, Any]:
+    return {"AccessorID": "a", "SecretID": "s", "Description": "", **more}
+
+
+def test_what_can_not_be_taken_over_is_named_with_its_reason() -> None:
+    state = OldState(
+        tokens=[token(ExpirationTime="2020-01-01T00:00:00Z"), token(SecretID=HIDDEN), token(AuthMethod="k8s")],
+        policies=[{"ID": "p", "Name": "p", "Description": "", "Rules": "key {"}],
+        queries=[{"ID": "q", "Name": "q", "Service": {"Service": "web"}, "Token": HIDDEN}],
+    )
+    present = Present({}, {}, {}, {}, {}, {})
+    reasons = [one.reason for kind in KINDS for one in changes(kind, state, present)]
+    assert len(reasons) == 5
+    assert all(reasons)
+
+
+def test_a_query_goes_on_to_fail_over_to_the_datacenters_of_its_targets() -> None:
+    def query(*targets: dict[str, str]) -> dict[str, Any]:
+        return {"ID": "q", "Name": "q", "Service": {"Service": "web", "Failover": {"Targets": [*targets]}}}
+
+    state = OldState(queries=[query({"Datacenter": "dc2"}, {"Datacenter": "dc3", "Peer": ""}), query({"Peer": "p"})])
+    present = Present({}, {}, {}, {}, {}, {})
+    taken, left = (one for kind in KINDS for one in changes(kind, state, present))
+    assert isinstance(taken.command, PutPreparedQuery)
+    assert taken.command.query.datacenters == ("dc2", "dc3")
+    assert (left.command, "peer" in left.reason) == (None, True)
+
+
+@contextmanager
+def consul(answers: Mapping[str, Any]) -> Iterator[str]:
+    """Answers these paths, and others with 404; a number is a status."""
+
+    class Handler(BaseHTTPRequestHandler):
+        protocol_version = "HTTP/1.1"
+
+        def do_GET(self) -> None:
+            found = answers.get(self.path.removeprefix("/v1/"), 404)
+            content = json.dumps(found).encode()
+            self.send_response(found if isinstance(found, int) else 200)
+            self.send_header("Content-Length", str(len(content)))
+            self.end_headers()
+            self.wfile.write(content)
+
+        def log_message(self, *_: Any) -> None: ...
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        yield f"127.0.0.1:{server.server_address[1]}"
+        server.shutdown()
+
+
+WITHOUT_ACL: dict[str, Any] = {
+    "agent/self": {"Config": {"Datacenter": "dc1"}},
+    "kv/?recurse": [{"Key": "a", "Value": "AP8=", "Flags": 3}, {"Key": "empty", "Value": None, "Flags": 0}],
+    "acl/policies": 401,
+    "agent/services": {
+        "w1": {"Service": "web"},
+        "o": {"Service": "by hand"},
+        "p": {"Service": "p", "Kind": "connect-proxy"},
+    },
+    "health/state/any": [{"Node": "n1", "CheckID": "serfHealth"}],
+    "catalog/nodes": [
+        {"Node": "n1", "Address": "10.0.0.1"},
+        {"Node": "x/1", "Address": "10.0.0.2", "Meta": {"a": "b"}},
+    ],
+    "catalog/node/x%2F1": {"Services": {"s": {"ID": "s", "Service": "s"}}},
+}
+
+
+def test_a_running_consul_is_asked_for_all_that_has_no_agent() -> None:
+    with consul(WITHOUT_ACL) as address:
+        state = from_http(address, "", Tls())
+    assert state.keys == [Key("a", b"\0\xff", 3), Key("empty", b"", 0)]
+    assert not state.has_acl
+    ((node),) = state.nodes
+    assert (node["Node"], node["NodeMeta"], node["Services"]) == ("x/1", {"a": "b"}, [{"ID": "s", "Service": "s"}])
+
+
+def test_services_that_no_file_defines_are_named(run: Run, tmp_path: Path) -> None:
+    (tmp_path / "a.json").write_text('{"server": true, "service": {"id": "w1", "name": "web"}}')
+    with consul(WITHOUT_ACL) as address:
+        found = run(str(tmp_path), "--from", address, "--dry-run", "--out", str(tmp_path / "out"))["leaves_dns"]
+    assert [(one["service"], "over HTTP" in one["reason"]) for one in found] == [("by hand", True)]
+
+
+def test_a_token_that_sees_a_part_is_refused(environment: dict[str, str]) -> None:
+    """Consul leaves out what it may not read, and says nothing."""
+    answers = WITHOUT_ACL | {"acl/policies": [], "acl/roles": [], "acl/tokens": []}
+    for more, reason in (({}, "a token of management is needed"), ({"kv/?recurse": 403}, "refuses /v1/kv/")):
+        with consul(answers | more) as address:
+            done = coordctl("import", "consul", "--from", address, "--dry-run", environment=environment)
+        assert (done.returncode, reason in done.stderr) == (4, True), done.stderr

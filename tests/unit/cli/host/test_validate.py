@@ -1,0 +1,96 @@
+"""`coordctl validate`: real programs read the files."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from tests.unit.cli.small_cluster import coordctl
+
+Environment = dict[str, str]
+KEY = "rq:rM>}U?@Lns47E1%kR.o@n%FcmmsL/@{H8]yf7"
+AGENT = (
+    f"address = '10.0.0.1'\nservices_dir = 'services.d'\n[[servers]]\naddress = '10.0.0.9:8311'\npublic_key = '{KEY}'\n"
+)
+
+
+@pytest.fixture
+def folder(tmp_path: Path) -> Path:
+    folder = tmp_path / "etc"
+    (folder / "services.d").mkdir(parents=True)
+    (folder / "agent.toml").write_text(AGENT)
+    (folder / "coordctl.toml").write_text("timeout_s = 5\n")
+    (folder / "services.d" / "web.toml").write_text('[[services]]\nname = "web"\n')
+    return folder
+
+
+def test_a_folder_of_settings_and_definitions(folder: Path, environment: Environment) -> None:
+    def run(*paths: Path, status: int = 0) -> str:
+        done = coordctl("validate", *map(str, paths), environment=environment)
+        assert done.returncode == status, done
+        return done.stdout + done.stderr
+
+    assert run(folder, folder / "services.d").count("valid\n") == 3
+    (folder / "services.d" / "db.json").write_text('{"service": {"name": "db", "port": "x"}}')
+    for place in (folder, folder / "services.d", folder / "services.d" / "db.json"):
+        assert f'{folder / "services.d" / "db.json"}: service: port = "x"' in run(place, status=2)
+    (folder / "services.d" / "db.json").unlink()
+    with (folder / "agent.toml").open("a") as file:
+        file.write("[audit]\nfile = 'none/audit.log'\n")
+    assert f"{folder / 'none'} does not exist" in run(folder, status=2)
+    (folder / "coordctl.toml").write_text("\ntimeout_s = 0\n")
+    assert "(line 2)" in run(folder / "coordctl.toml", status=2)
+    environment["COORDD_AGENT_NODE"] = "no name"  # of this host's agent: the file is judged alone
+    (folder / "agent.toml").write_text(AGENT)
+    assert "valid" in run(folder / "agent.toml")
+    assert "does not exist" in run(folder / "other", status=2)
+
+
+def test_a_servers_file_is_known_by_what_it_holds(folder: Path, environment: Environment) -> None:
+    key = folder / "server.key"
+    assert coordctl("keys", "generate", "--out", str(key), environment=environment).returncode == 0
+    file = folder / "alpha.toml"
+    file.write_text(
+        "name = 'alpha'\ncluster_name = 'c'\ndata_dir = 'data'\nkey_file = 'server.key'\nraft_address = '10.0.0.1:8310'\n"
+        f"client_address = '10.0.0.1:8311'\n[[servers]]\nname = 'alpha'\nraft_address = '10.0.0.1:8310'\n"
+        f"client_address = '10.0.0.1:8311'\npublic_key = '{KEY}'\n"
+    )
+    options = ("validate", str(file), "-o", "json")
+    done = coordctl(*options, environment=environment)
+    assert json.loads(done.stdout) == [{"file": str(file), "faults": []}], done
+    key.unlink()
+    done = coordctl(*options, environment=environment)
+    assert (done.returncode, json.loads(done.stdout)[0]["faults"]) == (
+        2,
+        [f"key file {key} can't be read: No such file or directory"],
+    )
+
+
+def test_all_faults_of_a_servers_file_are_told_and_files_can_be_passed_over(environment: Environment) -> None:
+    """On a laptop and in CI there is no key file."""
+    file = Path(__file__).parents[4] / "configs" / "server.toml"
+    done = coordctl("validate", str(file), environment=environment)
+    assert done.returncode == 2
+    assert "can't be read" in done.stderr
+    assert "public key of alpha is still the one of the example" in done.stderr
+    done = coordctl("validate", "--no-files", str(file), environment=environment)
+    assert ("can't be read" in done.stderr, "of the example" in done.stderr) == (False, True)
+
+
+@pytest.mark.parametrize(
+    ("text", "told"),
+    [
+        ('[[service]]\nname = "web"\n', "the nearest is services"),
+        ('name = "web"\n', "the nearest is services[].name"),
+        ("[[services]]\nname = \u201cweb\u201d\n", "curly quote"),
+        ("[[services]]\nname =\u00a0'web'\n", "no-break space"),
+        ('```toml\n[[services]]\nname = "web"\n```\n', "Markdown"),
+    ],
+)
+def test_the_cause_is_named_in_a_file_of_services(
+    text: str, told: str, tmp_path: Path, environment: Environment
+) -> None:
+    file = tmp_path / "web.toml"
+    file.write_text(text, encoding="utf-8")
+    done = coordctl("validate", str(file), environment=environment)
+    assert (done.returncode, told in done.stderr) == (2, True), done.stderr

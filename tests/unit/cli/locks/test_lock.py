@@ -1,0 +1,387 @@
+"""Locked commands: what they are given, how they end, and that they never outlive their lock."""
+
+import json
+import os
+import signal
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from coordd.client import Client
+from coordd.messages.client import RenewSession
+from coordd.messages.command import KvPut
+from tests.support.ended import has_ended
+from tests.support.mounts import OWN_MOUNTS
+from tests.support.runner.needs import control_groups
+from tests.unit.cli.small_cluster import SmallCluster, coordctl
+
+Environment = dict[str, str]
+Start = Callable[..., "subprocess.Popen[str]"]
+
+
+@pytest.fixture
+def start(server: SmallCluster, environment: Environment) -> Iterator[Start]:
+    """Starts coordctl and goes on; what still runs at the end is killed, and its command with it. `first`: Python code that runs
+    before. No lock ends by its TTL, which a busy machine may use up, unless a test gives another."""
+    started: list[subprocess.Popen[str]] = []
+
+    def begin(*arguments: str, first: str = "") -> "subprocess.Popen[str]":
+        code = f"{first}\nfrom coordd_cli.main import main\nmain()"
+        process = subprocess.Popen(
+            [sys.executable, "-c", code, *server.option, "lock", "--ttl", "1h", *arguments],
+            env=environment,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            text=True,
+        )
+        started.append(process)
+        return process
+
+    yield begin
+    for process in started:
+        process.kill()
+        process.communicate()
+
+
+def wait_for(condition: Callable[[], object], seconds: float = 60.0) -> None:
+    deadline = time.monotonic() + seconds
+    while not condition():
+        assert time.monotonic() < deadline, "the condition did not come true in time"
+        time.sleep(0.01)
+
+
+def first_line(process: "subprocess.Popen[str]") -> str:
+    assert process.stdout is not None
+    return process.stdout.readline().strip()
+
+
+def locks(server: SmallCluster, environment: Environment, field: str = "holder") -> dict[str, str]:
+    done = coordctl(*server.option, "lock", "list", "--output", "json", environment=environment)
+    return {one["name"]: one[field] for one in json.loads(done.stdout)}
+
+
+def test_the_command_knows_its_token_and_the_lock_is_given_back(server: SmallCluster, environment: Environment) -> None:
+    script = "echo $COORD_LOCK_NAME $COORD_LOCK_TOKEN"
+    tokens = []
+    for _ in range(2):
+        done = coordctl(*server.option, "lock", "a", "--wait", "0", "--", "sh", "-c", script, environment=environment)
+        assert done.returncode == 0, done.stderr
+        name, token = done.stdout.split()
+        assert name == "a"
+        tokens.append(int(token))
+    assert 0 < tokens[0] < tokens[1]
+    assert not any(locks(server, environment).values())
+
+
+@pytest.mark.parametrize(
+    ("arguments", "script", "status"),
+    [
+        ([], "exit 0", 0),
+        ([], "exit 7", 1),
+        (["--pass-exit"], "exit 7", 7),
+        (["--pass-exit"], "kill -TERM $$", 143),
+    ],
+)
+def test_exit_codes(
+    server: SmallCluster, environment: Environment, arguments: list[str], script: str, status: int
+) -> None:
+    done = coordctl(*server.option, "lock", "a", *arguments, "--", "sh", "-c", script, environment=environment)
+    assert done.returncode == status, done.stderr
+
+
+def test_no_such_command(server: SmallCluster, environment: Environment) -> None:
+    done = coordctl(*server.option, "lock", "a", "--pass-exit", "--", "/no/such", environment=environment)
+    assert (done.returncode, "can't run /no/such: No such file" in done.stderr) == (127, True)
+    line = coordctl(
+        *server.option, "lock", "a", "echo 1; echo 2", environment=environment
+    )  # `consul lock` has a shell run it
+    assert "sh -c" in line.stderr
+
+
+def test_a_lock_may_be_called_list(server: SmallCluster, environment: Environment) -> None:
+    done = coordctl(*server.option, "lock", "list", "--", "sh", "-c", "echo $COORD_LOCK_NAME", environment=environment)
+    assert done.stdout == "list\n"
+    bare = coordctl(*server.option, "lock", "a", environment=environment)
+    assert (bare.returncode, "coordctl lock a -- COMMAND" in bare.stderr) == (2, True)
+
+
+def test_options_of_the_command_are_its_own(server: SmallCluster, environment: Environment) -> None:
+    done = coordctl(*server.option, "lock", "a", "--", "echo", "--ttl", "--", "--output", environment=environment)
+    assert done.stdout == "--ttl -- --output\n"
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "lock a echo --timeout 30 a -- -x",
+        "lock --ttl 1h a -wait=1m -o json --purpose echo --fenced echo --timeout 30 a -- -x",
+        "elect a --value b echo --timeout 30 a -- -x",
+    ],
+)
+def test_options_behind_the_program_are_its_own(server: SmallCluster, environment: Environment, line: str) -> None:
+    done = coordctl(*server.option, *line.split(), environment=environment)
+    assert done.stdout == "--timeout 30 a -- -x\n", done.stderr
+
+
+def test_waiting_ends(server: SmallCluster, environment: Environment, start: Start) -> None:
+    first_line(start("a", "--", "sh", "-c", "echo held; sleep 60"))
+    at_once = coordctl(*server.option, "lock", "a", "--wait", "0", "--", "true", environment=environment)
+    assert (at_once.returncode, "is held by session" in at_once.stderr) == (1, True)
+    late = coordctl(*server.option, "lock", "a", "--wait", "300ms", "--", "true", environment=environment)
+    assert (late.returncode, "was not granted" in late.stderr) == (124, True)
+
+
+def test_the_list_says_which_process_on_which_host_holds_a_lock(
+    server: SmallCluster, environment: Environment, start: Start
+) -> None:
+    holder = start("job", "--", "sh", "-c", "echo held; exec sleep 60")
+    assert first_line(holder) == "held"
+    process = f"lock job ({socket.gethostname()}, process {holder.pid})"
+    assert locks(server, environment, "held_by") == {"job": process}
+
+
+def test_the_next_in_the_queue_is_granted(start: Start) -> None:
+    first = start("a", "--", "sh", "-c", "echo $COORD_LOCK_TOKEN; sleep 0.5")
+    token = int(first_line(first))
+    second = start("a", "--wait", "60s", "--", "sh", "-c", "echo $COORD_LOCK_TOKEN")
+    assert int(first_line(second)) > token
+    assert (first.wait(60), second.wait(60)) == (0, 0)
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1])
+def test_signals_go_on_to_the_command_and_its_children(start: Start, number: signal.Signals) -> None:
+    # Short sleeps: a signal that comes right before `signal.pause` begins would not end it.
+    script = (
+        "import signal, sys, time\nsignal.signal(int(sys.argv[1]), lambda *a: sys.exit(9))\nprint('up', flush=True)\n"
+        "while True: time.sleep(0.1)"
+    )
+    in_group = f'{sys.executable} -c "$0" {int(number)}; echo child ended with $?; exit 5'
+    command = ["sh", "-c", f"trap : {int(number)}; {in_group}", script]
+    process = start("a", "--pass-exit", "--", *command)
+    assert first_line(process) == "up"
+    process.send_signal(number)
+    output, errors = process.communicate(timeout=60)
+    assert (process.returncode, output) == (5, "child ended with 9\n"), errors
+
+
+def test_a_signal_while_waiting_gives_up_the_place(
+    server: SmallCluster, environment: Environment, start: Start
+) -> None:
+    first_line(start("a", "--", "sh", "-c", "echo held; sleep 60"))
+    waiter = start("a", "--", "true")
+
+    def waiting() -> int:
+        done = coordctl(*server.option, "lock", "list", "--output", "json", environment=environment)
+        return int(json.loads(done.stdout)[0]["waiting"])
+
+    wait_for(lambda: waiting() == 1)
+    waiter.terminate()
+    assert waiter.wait(60) == 128 + signal.SIGTERM
+    assert waiting() == 0
+
+
+def test_the_command_is_ended_before_the_ttl_runs_out(
+    server: SmallCluster, environment: Environment, start: Start
+) -> None:
+    """Nobody answers when the lock is given back, and that is not waited for any longer than the lock could have lived."""
+    environment["COORD_TIMEOUT_S"] = "600"
+    long_grace = (
+        "from coordd_cli.locks import locked_run as run\nrun.GRACE_SHARE, run.LONGEST_GRACE_SECONDS = 0.5, 60.0"
+    )
+    script = "trap 'echo asked; exit 0' TERM; echo up; while :; do sleep 0.05; done"
+    process = start("a", "--ttl", "12s", "--", "sh", "-c", script, first=long_grace)
+    assert first_line(process) == "up"
+    wait_for(lambda: any(isinstance(body, RenewSession) for body in server.seen))
+    server.hold_replies = True
+    output, errors = process.communicate(timeout=60)
+    assert (process.returncode, output) == (6, "asked\n"), errors
+    assert "was lost" in errors
+    assert "ended: no renewal was answered in time" in errors
+
+
+def test_a_deaf_command_is_killed(server: SmallCluster, start: Start) -> None:
+    process = start("a", "--ttl", "12s", "--", "sh", "-c", "trap '' TERM; echo $$; while :; do sleep 0.05; done")
+    pid = int(first_line(process))
+    wait_for(lambda: any(isinstance(body, RenewSession) for body in server.seen))
+    server.hold_replies = True
+    assert process.wait(60) == 6
+    assert has_ended(pid)
+
+
+def test_a_session_that_is_destroyed_ends_the_command(
+    server: SmallCluster, environment: Environment, start: Start
+) -> None:
+    process = start("a", "--ttl", "15s", "--", "sh", "-c", "echo $$; exec sleep 60")
+    pid = int(first_line(process))
+    session = locks(server, environment)["a"]
+    assert coordctl(*server.option, "session", "destroy", session, environment=environment).returncode == 0
+    assert process.wait(60) == 6
+    assert has_ended(pid)
+
+
+def test_a_holder_that_was_stopped_ends_its_command_when_it_wakes(
+    server: SmallCluster, environment: Environment, start: Start
+) -> None:
+    process = start("a", "--ttl", "10s", "--", "sh", "-c", "echo $$; exec sleep 60")
+    pid = int(first_line(process))
+    os.kill(process.pid, signal.SIGSTOP)
+    wait_for(lambda: not locks(server, environment).get("a"))
+    os.kill(process.pid, signal.SIGCONT)
+    wait_for(lambda: has_ended(pid))
+    assert process.wait(60) == 6
+
+
+def test_a_killed_holder_takes_its_command_with_it(start: Start) -> None:
+    process = start("a", "--", "sh", "-c", "sleep 60 & echo $! $$; wait")
+    pids = [int(pid) for pid in first_line(process).split()]
+    process.kill()
+    wait_for(lambda: all(map(has_ended, pids)))
+
+
+def test_the_command_of_a_killed_holder_can_clean_up(start: Start) -> None:
+    """It may have an address or a mount to remove. One that does not end is killed."""
+    for lock, script in (("a", "trap 'echo asked; exit' TERM"), ("b", "trap 'echo asked' TERM")):
+        process = start(lock, "--", "sh", "-c", f"{script}; echo $$; while :; do sleep 0.05; done")
+        pid = int(first_line(process))
+        process.kill()
+        assert first_line(process) == "asked"
+        wait_for(lambda pid=pid: has_ended(pid))
+
+
+def test_the_lock_is_held_until_all_has_ended_that_the_command_started(
+    server: SmallCluster, environment: Environment, start: Start, tmp_path: Path
+) -> None:
+    """The daemon leaves its process group and its parent, as daemons do."""
+    file = tmp_path / "go on"
+    daemon = 'echo $$; exec >&- 2>&-; touch "$0"; while test -e "$0"; do sleep 0.02; done'
+    begin = f"setsid sh -c '{daemon}' '{file}' & until test -e '{file}'; do sleep 0.02; done; exit 7"
+    process = start("a", "--ttl", "12s", "--pass-exit", "--", "sh", "-c", begin)
+    pid = int(first_line(process))
+    assert process.stderr is not None
+    told = next(line for line in process.stderr if "the lock is held until then" in line)
+    assert f"sh ({pid})" in told
+    renewals = len(server.seen)
+    wait_for(lambda: len(server.seen) > renewals + 1)
+    assert locks(server, environment)["a"]
+    assert not has_ended(pid)
+    file.unlink()
+    assert process.wait(60) == 7
+    assert has_ended(pid)
+    assert not locks(server, environment).get("a")
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGQUIT, signal.SIGTERM])
+def test_a_signal_ends_what_the_command_has_started_too(
+    server: SmallCluster, environment: Environment, start: Start, number: signal.Signals
+) -> None:
+    """A shell's background job ignores SIGINT and SIGQUIT, and `setsid` leaves the group."""
+    process = start("a", "--", "sh", "-c", "sleep 60 & echo $!; setsid sleep 60 & echo $!; wait")
+    children = [int(first_line(process)) for _ in range(2)]
+    process.send_signal(number)
+    assert process.wait(60) == -number
+    assert all(map(has_ended, children))
+    assert not locks(server, environment).get("a")
+
+
+def test_what_goes_on_in_ever_new_processes_is_ended_too(
+    server: SmallCluster, environment: Environment, start: Start, tmp_path: Path
+) -> None:
+    """Each starts its successor and ends."""
+    chain = 'next() { (sleep 0.02; echo >>"$0"; next) & }; next; echo up'
+    process = start("a", "--", "bash", "-c", chain, str(tmp_path / "links"))
+    assert first_line(process) == "up"
+    wait_for((tmp_path / "links").exists)
+    process.terminate()
+    assert process.wait(60) in (0, -signal.SIGTERM)
+    links = (tmp_path / "links").stat().st_size
+    time.sleep(0.3)
+    assert (tmp_path / "links").stat().st_size == links
+    assert not locks(server, environment).get("a")
+
+
+def lock_another_users(server: SmallCluster, environment: Environment, wrapper: list[str]) -> "subprocess.Popen[str]":
+    """As `coordctl lock a -- sudo job`: here it is root who may not signal another user's process."""
+    weak = ["setpriv", "--bounding-set=-kill", sys.executable, "-m", "coordd_cli.main", *server.option]
+    other = ["setpriv", "--reuid=65534", "--clear-groups", "sh", "-c", "echo $$; exec sleep 60 >&- 2>&-"]
+    return subprocess.Popen(
+        [*wrapper, *weak, "lock", "a", "--ttl", "15s", "--", *other],
+        env=environment,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+    )
+
+
+@pytest.mark.needs("mounts", "setpriv")
+def test_what_cannot_be_ended_keeps_the_lock_until_its_ttl(server: SmallCluster, environment: Environment) -> None:
+    """On a host where coordctl may make no control group."""
+    read_only = "".join(f"mount -o remount,bind,ro {mount} && " for mount in control_groups())
+    wrapper = [*OWN_MOUNTS, "sh", "-c", read_only + 'exec "$@"', "sh"]
+    process = lock_another_users(server, environment, wrapper)
+    pid = int(first_line(process))
+    try:
+        wait_for(lambda: Path(f"/proc/{pid}/comm").read_text() == "sleep\n")
+        process.terminate()
+        assert process.wait(60) == 1
+        assert process.stderr is not None
+        assert f"can't be ended: sleep ({pid})" in process.stderr.read()
+        assert locks(server, environment)["a"]
+        assert not has_ended(pid)
+        wait_for(lambda: not locks(server, environment).get("a"))
+    finally:
+        os.kill(pid, signal.SIGKILL)
+        process.communicate()
+
+
+@pytest.mark.needs("mounts", "control groups", "setpriv")
+def test_a_control_group_ends_other_users_processes_too(server: SmallCluster, environment: Environment) -> None:
+    process = lock_another_users(server, environment, [])
+    pid = int(first_line(process))
+    group = Path(f"/proc/{pid}/cgroup").read_text().rpartition("0::")[2].strip()
+    assert "/coordctl-lock-" in group
+    process.terminate()
+    _, told = process.communicate(timeout=60)
+    assert process.returncode == 1
+    assert "ended" not in told
+    assert has_ended(pid)
+    assert not locks(server, environment).get("a")
+    assert not any(Path(mount + group).exists() for mount in control_groups())
+
+
+@pytest.mark.needs("mounts", "control groups", "setpriv")
+def test_a_killed_guard_leaves_no_control_group(start: Start) -> None:
+    process = start("a", "--", "sh", "-c", "sleep 60 & echo $! $PPID; wait")
+    child, guard = map(int, first_line(process).split())
+    group = Path(f"/proc/{child}/cgroup").read_text().rpartition("0::")[2].strip()
+    os.kill(guard, signal.SIGKILL)
+    process.wait(60)
+    assert has_ended(child)
+    assert not any(Path(mount + group).exists() for mount in control_groups())
+
+
+def test_a_key_that_is_locked_through_consuls_api_is_listed_and_freed(
+    server: SmallCluster, environment: Environment
+) -> None:
+    def lock(*arguments: str) -> "subprocess.CompletedProcess[str]":
+        return coordctl(*server.option, "lock", *arguments, environment=environment)
+
+    with Client(f"{server.address}@{server.pair.public}", timeout=60) as client:
+        session = client.create_session(ttl=3600, name="web-1")
+        assert client.write(KvPut("app/leader", b"", acquire=session)).ok
+        table = lock("list").stdout
+        assert [line.split() for line in table.splitlines()][-1][:2] == ["app/leader", session], table
+        assert "web-1" in table
+        assert "key" in table
+        assert "web-1" in lock("info", "app/leader").stdout
+        assert lock("release", "app/leader", "--reason", "x", "--key", "--token", "7").returncode == 2
+        freed = lock("release", "app/leader", "--reason", "its host is down")
+        assert freed.returncode == 0, freed.stderr
+        assert lock("list").stdout.count("app/leader") == 0
+        assert lock("release", "app/leader", "--reason", "again", "--key").returncode == 3
+        assert not client.write(KvPut("app/leader", b"", acquire=client.create_session(ttl=3600))).ok  # delayed

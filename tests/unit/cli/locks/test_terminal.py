@@ -1,0 +1,96 @@
+"""A locked command at a terminal without a shell. Ctrl-Z must not stop it, since no shell could continue it."""
+
+import os
+import pty
+import select
+import subprocess
+import sys
+import time
+
+from tests.unit.cli.small_cluster import SmallCluster
+
+SCRIPT = """
+trap 'echo interrupted; exit 3' INT
+stty -echo; echo ready; read line; echo got $line
+while :; do echo tick; sleep 0.1; done
+"""
+TICKS = 15
+
+
+class Terminal:
+    """The other side of a pseudo terminal."""
+
+    def __init__(self, descriptor: int) -> None:
+        self._descriptor = descriptor
+        self._seen = b""
+
+    def type(self, keys: bytes) -> None:
+        os.write(self._descriptor, keys)
+
+    def read_until(self, word: bytes, count: int = 1, seconds: float = 60.0) -> None:
+        """Wait until the word has come that often since the last call."""
+        deadline = time.monotonic() + seconds
+        while self._seen.count(word) < count:
+            assert time.monotonic() < deadline, self._seen
+            if select.select([self._descriptor], [], [], 0.1)[0]:
+                self._seen += os.read(self._descriptor, 4096)
+        self._seen = self._seen[self._seen.rindex(word) + len(word) :]
+
+
+def test_what_a_shell_leaves_behind_can_be_interrupted(server: SmallCluster, environment: dict[str, str]) -> None:
+    """An interactive shell gives the terminal to a group of its own, and keeps its jobs in others."""
+    command = [sys.executable, "-m", "coordd_cli.main", *server.option, "lock", "a", "--"]
+    pid, descriptor = pty.fork()
+    if pid == 0:
+        os.execve(command[0], [*command, "bash", "--norc", "-i"], environment)
+    terminal = Terminal(descriptor)
+    try:
+        terminal.type(b"echo rea''dy\n")
+        terminal.read_until(b"ready")
+        terminal.type(b"sleep 60 & disown; exit\n")
+        terminal.read_until(b"the lock is held until then")
+        terminal.type(b"\x03")
+        deadline = time.monotonic() + 60
+        while (ended := os.waitpid(pid, os.WNOHANG))[0] == 0:
+            assert time.monotonic() < deadline, "Ctrl-C reached nobody"
+            time.sleep(0.05)
+        assert os.waitstatus_to_exitcode(ended[1]) == 0
+    finally:
+        os.close(descriptor)
+
+
+def test_who_waits_at_a_terminal_is_told_for_what(server: SmallCluster, environment: dict[str, str]) -> None:
+    command = [sys.executable, "-m", "coordd_cli.main", *server.option, "lock", "a", "--"]
+    with subprocess.Popen(
+        [*command, "sh", "-c", "echo held; read line"], env=environment, stdin=-1, stdout=-1
+    ) as holder:
+        assert holder.stdout is not None
+        assert holder.stdout.readline() == b"held\n"
+        pid, descriptor = pty.fork()
+        if pid == 0:
+            os.execve(command[0], [*command, "true"], environment)
+        try:
+            Terminal(descriptor).read_until(b"waiting for lock 'a'")
+            holder.communicate(b"\n")
+            assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 0
+        finally:
+            os.close(descriptor)
+
+
+def test_a_command_at_a_terminal(server: SmallCluster, environment: dict[str, str]) -> None:
+    command = [sys.executable, "-m", "coordd_cli.main", *server.option, "lock", "a", "--pass-exit", "--"]
+    pid, descriptor = pty.fork()
+    if pid == 0:
+        os.execve(command[0], [*command, "sh", "-c", SCRIPT], environment)
+    terminal = Terminal(descriptor)
+    try:
+        terminal.read_until(b"ready")
+        terminal.type(b"word\n")
+        terminal.read_until(b"got word")
+        terminal.type(b"\x1a")
+        terminal.read_until(b"tick", TICKS)
+        terminal.type(b"\x03")
+        terminal.read_until(b"interrupted")
+        assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 3
+    finally:
+        os.close(descriptor)

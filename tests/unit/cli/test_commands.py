@@ -1,0 +1,670 @@
+"""Commands against a small cluster: what they send, print, and end with."""
+
+import json
+import os
+import re
+import stat
+import subprocess
+import sys
+import time
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from coordd.access.rules import parse_rules
+from coordd.messages.acl import AclSetRole
+from coordd.messages.client import (
+    AddServerRequest,
+    ChangeKeyRequest,
+    ClusterHealth,
+    Error,
+    HealthRequest,
+    Info,
+    InfoRequest,
+    Keepalive,
+    LogRecord,
+    LogRequest,
+    LogTail,
+    MoveServerRequest,
+    Ok,
+    Read,
+    ReadResult,
+    RemoveServersRequest,
+    ServerHealth,
+    TransferRequest,
+    Write,
+)
+from coordd.messages.command import CheckDefinition, KvPut, RaiseFeatureLevel, Register, ServiceDefinition
+from coordd.messages.local import (
+    CheckSpec,
+    DeregisterService,
+    ListLocalChecks,
+    ListLocalServices,
+    RegisterService,
+    SetMaintenance,
+    UpdateTtlCheck,
+)
+from coordd.messages.query import Catalog, CatalogEntry, CheckInfo, Checks, NodeInfo, ServiceInfo
+from coordd.state.limits import Limits
+from coordd.types import ServerId
+from tests.unit.cli.small_cluster import TERM, SmallCluster, coordctl
+
+Environment = dict[str, str]
+
+
+def test_keys_and_values(server: SmallCluster, environment: Environment) -> None:
+    def run(*arguments: str, stdin: bytes = b"") -> tuple[int, str]:
+        done = coordctl(*server.option, "kv", *arguments, environment=environment, stdin=stdin)
+        return done.returncode, done.stdout
+
+    assert run("get", "a/x") == (3, "")
+    assert run("put", "a/x", "first")[0] == 0
+    assert run("get", "a/x") == (0, "first")
+    assert run("put", "a/y", "-", stdin=b"\xff\n\0")[0] == 0
+    assert run("get", "a/y") == (0, "\udcff\n\0")
+    status, text = run("get", "a/x", "--output", "json")
+    pair = json.loads(text)
+    assert (status, pair["key"], pair["value"], pair["version"]) == (0, "a/x", "first", 1)
+    assert json.loads(run("get", "a/y", "--output", "json")[1])["value_base64"] == "/woA"
+    assert run("put", "a/x", "no", "--cas", "0")[0] == 1
+    assert run("put", "a/x", "second", "--cas", str(pair["modify_index"]))[0] == 0
+    assert run("list", "a/", "--keys")[1].split() == ["KEY", "a/x", "a/y"]
+    assert [row["value"] for row in json.loads(run("list", "--output", "json")[1])] == ["second", None]
+    assert "\\xff\\n\\x00" in run("list")[1]
+    assert run("put", "a/long", "v" * 1000)[0] == 0
+    assert run("list", "a/long")[1].splitlines()[1].split()[1] == "v" * 119 + "…"
+    assert json.loads(run("list", "a/long", "--output", "json")[1])[0]["value"] == "v" * 1000
+    assert run("delete", "a/x")[0] == 0
+    assert run("delete", "a/", "--recurse")[0] == 0
+    assert run("list", "--output", "json")[1].strip() == "[]"
+
+
+def test_a_first_slash_is_taken_as_consuls_command_takes_it(server: SmallCluster, environment: Environment) -> None:
+    def run(*arguments: str) -> tuple[int, str]:
+        done = coordctl(*server.option, "kv", *arguments, environment=environment)
+        return done.returncode, done.stdout
+
+    assert run("put", "/app/a", "1")[0] == 0
+    assert run("get", "app/a") == run("get", "/app/a") == (0, "1")
+    assert run("list", "/app/", "--keys")[1].split() == ["KEY", "app/a"]
+    assert [one["key"] for one in json.loads(run("export", "/app")[1])] == ["app/a"]
+    assert "app/a is another one" in run("delete", "/app/a")[1]
+    assert "app/ is another one" in run("delete", "/app/", "--recurse")[1]
+    assert "nothing to delete" in run("delete", "/", "--recurse")[1]
+    assert run("get", "app/a") == (0, "1")
+    server.seed(KvPut("/app/x", b"of etcd"))  # its clients name keys so
+    assert run("put", "/app/b", "2")[0] == 0
+    assert run("list", "/", "--keys")[1].split() == ["KEY", "/app/b", "/app/x"]
+
+
+HOSTILE = "\x1b[1m\x9b31m\x7f\u202etxt.\u2028\U000e0001 é 🙂"
+
+
+@pytest.mark.parametrize("arguments", [("get", HOSTILE), ("list",), ("export",), ("put", "a", "b")])
+def test_json_shows_what_a_terminal_would_act_upon_escaped(
+    server: SmallCluster, environment: Environment, arguments: tuple[str, ...]
+) -> None:
+    server.seed(KvPut(HOSTILE, HOSTILE.encode()))
+    server.errors[KvPut] = Error("invalid", HOSTILE)
+    done = coordctl(*server.option, "kv", *arguments, "--output", "json", environment=environment)
+    shown = done.stdout + done.stderr
+    assert "é 🙂" in shown
+    assert all(one.isprintable() or one in "\t\n" for one in shown)
+    assert json.dumps(HOSTILE) in json.dumps(json.loads(shown))
+
+
+def test_a_folder_of_any_size_is_deleted(server: SmallCluster, environment: Environment) -> None:
+    for key in ("a/1", "a/2", "a/3", "a/4", "a/5", "b"):
+        server.seed(KvPut(key, b""))
+    server.state.world.machine._rows.limits = Limits(rows_for_one_command=2)
+    done = coordctl(*server.option, "kv", "delete", "a/", "--recurse", environment=environment)
+    assert done.returncode == 0, done.stderr
+    assert coordctl(*server.option, "kv", "list", "--keys", environment=environment).stdout.split() == ["KEY", "b"]
+
+
+def test_a_command_leaves_no_registration_behind(server: SmallCluster, environment: Environment) -> None:
+    assert coordctl(*server.option, "kv", "put", "a", "b", environment=environment).returncode == 0
+    (client,) = {body.client for body in server.seen if isinstance(body, Write) and body.client}
+    assert server.seen[-1] == Keepalive(client, leaving=True)
+
+
+def test_a_wrong_command_brings_one_suggestion(environment: Environment) -> None:
+    wrong = coordctl("kv", "lis", environment=environment)
+    assert (wrong.returncode, wrong.stderr.count("Did you mean 'list'?")) == (2, 1)
+
+
+def test_a_value_that_looks_like_an_option_is_explained(server: SmallCluster, environment: Environment) -> None:
+    wrong = coordctl(*server.option, "kv", "put", "limit", "-5", environment=environment)
+    assert (wrong.returncode, "coordctl kv put KEY -- -5" in " ".join(wrong.stderr.split())) == (2, True)
+    assert coordctl(*server.option, "kv", "put", "limit", "--", "-5", environment=environment).returncode == 0
+
+
+def test_output_on_a_full_disk_is_an_error_in_one_sentence(server: SmallCluster, environment: Environment) -> None:
+    coordctl(*server.option, "kv", "put", "a", "value", environment=environment)
+    for arguments in (["kv", "get", "a"], ["kv", "list"], ["--version"]):
+        with open("/dev/full", "w") as full:
+            done = subprocess.run(
+                [sys.executable, "-m", "coordd_cli.main", *server.option, *arguments],
+                env=environment,
+                stdout=full,
+                stderr=subprocess.PIPE,
+                text=True,
+                timeout=60,
+                check=False,
+            )
+        said = "coordctl: the output can't be written: no space left on device\n"
+        assert (done.returncode, done.stderr) == (1, said)
+
+
+def test_a_key_that_is_no_text_is_a_usage_error(server: SmallCluster, environment: Environment) -> None:
+    done = coordctl(*server.option, "kv", "put", "\udcff", "v", environment=environment)
+    assert (done.returncode, done.stderr) == (2, "coordctl: an argument is not valid UTF-8\n")
+
+
+def test_a_value_that_is_too_large_is_told_of_before_anything_is_sent(
+    server: SmallCluster, environment: Environment
+) -> None:
+    done = coordctl(*server.option, "kv", "put", "k", "-", environment=environment, stdin=bytes(512 * 1024 + 1))
+    assert (done.returncode, "at most 524288 bytes, not 524289" in done.stderr) == (1, True)
+    assert not server.seen
+
+
+def test_a_fence_that_is_not_held_is_refused(server: SmallCluster, environment: Environment) -> None:
+    done = coordctl(*server.option, "kv", "put", "a", "b", "--fence", "no:such:7", environment=environment)
+    assert done.returncode == 1
+    assert "no:such" in done.stderr
+    wrong = coordctl(*server.option, "kv", "put", "a", "b", "--fence", "lock", environment=environment)
+    assert wrong.returncode == 2
+    assert "NAME:TOKEN" in wrong.stderr
+
+
+def test_options_stand_before_or_behind_the_command(server: SmallCluster, environment: Environment) -> None:
+    before = coordctl("--output", "json", *server.option, "kv", "list", environment=environment)
+    behind = coordctl("--output", "table", "kv", "list", "--output", "json", *server.option, environment=environment)
+    assert (before.stdout, behind.stdout) == ("[]\n", "[]\n")
+
+
+@pytest.mark.parametrize(
+    ("code", "status"),
+    [
+        ("not-found", 3),
+        ("denied", 4),
+        ("invalid", 1),
+        ("conflict", 1),
+        ("lock-lost", 6),
+    ],
+)
+def test_exit_codes(server: SmallCluster, environment: Environment, code: str, status: int) -> None:
+    server.errors[Read] = Error(code, "because")
+    done = coordctl(*server.option, "--output", "json", "kv", "get", "a", environment=environment)
+    assert done.returncode == status
+    error = json.loads(done.stderr)
+    assert (error["error"], error["exit"]) == (code, status)
+    assert error["text"].startswith("because")
+
+
+def hurried(*arguments: str, environment: Environment) -> "subprocess.CompletedProcess[str]":
+    """With half a second, or more where a busy machine brings no answer at all in it."""
+    for seconds in ("0.5", "5"):
+        done = coordctl("--timeout", seconds, *arguments, environment=environment)
+        if done.returncode != 124:
+            return done
+    return coordctl("--timeout", "50", *arguments, environment=environment)
+
+
+def test_no_leader_and_no_answer(server: SmallCluster, environment: Environment) -> None:
+    server.errors[Write] = Error("no-leader", "the cluster has no leader")
+    done = hurried(*server.option, "kv", "put", "a", "b", environment=environment)
+    assert (done.returncode, "the cluster has no leader" in done.stderr) == (5, True), done.stderr
+    server.errors = {KvPut: Error("outcome-unknown", "the leader has changed")}
+    unknown = hurried(*server.option, "kv", "put", "a", "b", environment=environment)
+    assert unknown.returncode == 7, unknown.stderr
+    server.hold_replies = True
+    silent = coordctl(*server.option, "--timeout", "0.5", "kv", "get", "a", environment=environment)
+    assert silent.returncode == 124, silent.stderr
+
+
+def test_without_an_agent_the_error_comes_at_once_and_names_the_place(environment: Environment) -> None:
+    done = coordctl("kv", "list", environment=environment)
+    assert done.returncode == 1
+    assert f"no agent can be reached at {environment['COORD_AGENT']} (COORD_AGENT): No such file" in done.stderr
+
+
+DEFAULT_AGENT = """
+import pathlib, sys
+from coordd_cli import connect, main
+connect.default_agent_socket = lambda environ: pathlib.Path(sys.argv.pop())
+main.main()
+"""
+
+
+def test_without_a_named_agent_the_default_one_is_asked(environment: Environment, tmp_path: Path) -> None:
+    del environment["COORD_AGENT"]
+    command = [sys.executable, "-c", DEFAULT_AGENT, "kv", "list", f"{tmp_path}/agent.sock"]
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60)
+    assert f"no agent can be reached at {tmp_path}/agent.sock (default): No such file" in done.stderr
+
+
+def test_a_denied_command_names_the_source_of_its_token(server: SmallCluster, environment: Environment) -> None:
+    server.errors[Read] = Error("denied", "permission denied")
+    done = coordctl(*server.option, "kv", "get", "a", environment={**environment, "COORD_TOKEN": "s3cret"})
+    assert done.stderr == "coordctl: permission denied (token: COORD_TOKEN)\n"
+    assert server.tokens[-1] == "s3cret"
+
+
+def test_a_wrong_setting_is_a_usage_error(environment: Environment) -> None:
+    done = coordctl("kv", "list", environment={**environment, "COORD_OUTPUT": "xml"})
+    assert (done.returncode, done.stderr) == (
+        2,
+        "coordctl: COORD_OUTPUT: output = 'xml': must be one of table, json\n",
+    )
+
+
+def test_services_go_to_the_agent(agent: SmallCluster, server: SmallCluster, environment: Environment) -> None:
+    agent.replies = {RegisterService: Ok(7), DeregisterService: Ok(0, "no server can be reached")}
+    register = ["services", "register", "web", "--port", "80", "--tag", "v1", "--meta", "a=b", "--http", "http://x/"]
+    done = coordctl(*agent.option, *register, "--interval", "500ms", environment=environment)
+    assert (done.returncode, done.stdout) == (0, "service web is registered\n")
+    assert agent.seen[-1] == RegisterService(
+        ServiceDefinition("web", "web", ("v1",), "", 80, {"a": "b"}), (CheckSpec(http="http://x/", interval_ms=500),)
+    )
+    idle = coordctl(*agent.option, "services", "register", "web", "--interval", "5s", environment=environment)
+    assert (idle.returncode, "nothing to check" in idle.stderr) == (0, True)
+    gone = coordctl(*agent.option, "services", "deregister", "web", environment=environment)
+    assert (gone.returncode, gone.stderr) == (0, "the catalog does not know yet: no server can be reached\n")
+    direct = coordctl(*server.option, *register, environment=environment)
+    assert direct.returncode == 2
+    assert "option --server names servers; name the agent with --agent" in direct.stderr
+    both = coordctl(*agent.option, *register, "--ttl", "10s", environment=environment)
+    assert (both.returncode, "a check is of one kind: give --http or --ttl, not both" in both.stderr) == (2, True)
+
+
+def test_what_the_agent_has_itself(agent: SmallCluster, environment: Environment) -> None:
+    web = ServiceDefinition("web1", "web", ("v1",), port=80)
+    check = CheckInfo("h1", CheckDefinition("c1", "well", "passing", "web1", notes="disk"), "web", (), 0, 0)
+    node = NodeInfo("h1", "10.0.0.1", "", {}, {}, 0, 0)
+    agent.replies = {
+        ListLocalServices: ReadResult(1, Catalog((CatalogEntry(node, (ServiceInfo("h1", web, 0, 0),), (check,)),))),
+        ListLocalChecks: ReadResult(1, Checks((check,))),
+    }
+    services = coordctl(*agent.option, "services", "list", "--local", environment=environment)
+    assert services.stdout.splitlines()[1].split() == ["web", "web1", "80", "v1"]
+    others = coordctl(*agent.option, "services", "list", "db", "--local", environment=environment)
+    assert len(others.stdout.splitlines()) == 1
+    checks = coordctl(*agent.option, "checks", "list", "--local", environment=environment)
+    assert checks.stdout.splitlines()[1].split() == ["h1", "c1", "web", "passing", "disk"]
+
+
+def test_members_are_listed_without_a_leader(server: SmallCluster, environment: Environment) -> None:
+    server.errors[Read] = Error("no-leader", "the cluster has no leader")
+    done = hurried(*server.option, "members", environment=environment)
+    assert done.returncode == 0
+    assert done.stdout.splitlines()[1].split() == ["s1", "server", server.address, "alive", "leader"]
+    assert "no agents are listed" in done.stderr
+
+
+def test_a_server_that_tells_us_nothing_of_itself_is_alive(server: SmallCluster, environment: Environment) -> None:
+    server.errors[InfoRequest] = Error("denied", "operator:read is needed")
+    done = coordctl(*server.option, "members", environment=environment)
+    assert done.stdout.splitlines()[1].split() == ["s1", "server", server.address, "alive", "leader"]
+
+
+def test_a_server_that_has_lost_its_data_is_not_alive(server: SmallCluster, environment: Environment) -> None:
+    server.replies[InfoRequest] = Info({"server": "s1#2"})
+    done = coordctl(*server.option, "members", environment=environment)
+    assert done.stdout.splitlines()[1].split() == ["s1", "server", server.address, "data", "lost", "leader"]
+    assert "add-peer s1 --replaces s1" in done.stderr
+
+
+def test_reports_for_ttl_checks(agent: SmallCluster, environment: Environment) -> None:
+    agent.replies = {UpdateTtlCheck: Ok(7)}
+    for word, status in (("pass", "passing"), ("warn", "warning"), ("fail", "critical")):
+        done = coordctl(*agent.option, "checks", word, "service:web", "--note", "so so", environment=environment)
+        assert done.returncode == 0
+        assert agent.seen[-1] == UpdateTtlCheck("service:web", status, "so so")  # type: ignore[arg-type]
+
+
+def test_maintenance(agent: SmallCluster, environment: Environment) -> None:
+    agent.replies = {SetMaintenance: Ok(7)}
+    for words, sentence, asked in (
+        (("on", "web", "--reason", "new disk"), "maintenance of web is on\n", SetMaintenance("web", "new disk")),
+        (("on",), "maintenance of this host is on\n", SetMaintenance("", "")),
+        (("off", "web"), "maintenance of web is off\n", SetMaintenance("web", None)),
+    ):
+        done = coordctl(*agent.option, "services", "maintenance", *words, environment=environment)
+        assert (done.returncode, done.stdout, agent.seen[-1]) == (0, sentence, asked)
+
+
+def seed(server: SmallCluster) -> None:
+    """A catalog with a node, a service that warns, and output that would play with the terminal."""
+    web = ServiceDefinition("web1", "web", ("v1",), port=80)
+    checks = (
+        CheckDefinition("serfHealth", "Agent alive", "passing"),
+        CheckDefinition("c1", "is it well", "warning", "web1", "slow\x1b[31m\n"),
+    )
+    server.seed(Register("h1", "10.0.0.1", services=(web,), checks=checks))
+
+
+def test_the_catalog(server: SmallCluster, environment: Environment) -> None:
+    seed(server)
+
+    def run(*arguments: str) -> str:
+        done = coordctl(*server.option, *arguments, environment=environment)
+        assert done.returncode == 0, done.stderr
+        return done.stdout
+
+    def cells(*arguments: str) -> list[list[str]]:
+        return [line.split() for line in run(*arguments).splitlines()]
+
+    assert cells("services", "list") == [["SERVICE", "TAGS", "STATUS"], ["web", "v1", "warning"]]
+    assert cells("services", "list", "web")[1] == ["web", "web1", "h1", "10.0.0.1", "80", "warning", "v1"]
+    checks = json.loads(run("services", "list", "web", "--output", "json"))[0]["checks"]
+    assert {one["check"]: one["output"] for one in checks}["c1"] == "slow\x1b[31m\n"
+    assert cells("checks", "list", "--service", "web")[1] == ["h1", "c1", "web", "warning", r"slow\x1b[31m\n"]
+    assert cells("checks", "list", "--status", "passing")[1][:2] == ["h1", "serfHealth"]
+    server.seed(RaiseFeatureLevel(TERM, 7))
+    server.seed(Register("h1", "10.0.0.1", checks=(CheckDefinition("c1", "is it well", "critical", "web1"),)))
+    (critical,) = json.loads(run("checks", "list", "--status", "critical", "--output", "json"))
+    assert critical["since"].startswith("20")
+    assert cells("checks", "list", "--status", "critical")[1][4] == critical["since"]
+    assert cells("timeline", "--service", "web", "--last", "10m")[1][1:] == ["check", "c1", "critical", "h1", "web"]
+    assert [one["what"] for one in json.loads(run("timeline", "--output", "json"))] == ["critical"]
+    assert run("timeline", "--lock", "").splitlines()[1:] == []
+    both = coordctl(*server.option, "timeline", "--service", "web", "--node", "h1", environment=environment)
+    assert (both.returncode, "give one of" in both.stderr) == (2, True)
+    keys = coordctl(*server.option, "timeline", "--key", "app/", environment=environment)
+    assert "operator history on" in keys.stderr
+    assert coordctl(*server.option, "checks", "list", "--status", "passed", environment=environment).returncode == 2
+    assert cells("nodes")[1] == ["h1", "10.0.0.1", "passing"]
+    assert cells("nodes", "list") == cells("nodes")
+    assert cells("members") == [
+        ["NAME", "KIND", "ADDRESS", "STATE", "ROLE", "VERSION"],
+        ["s1", "server", server.address, "alive", "leader"],
+        ["h1", "agent", "10.0.0.1", "alive"],
+    ]
+    assert cells("info", "term") == [["1"]]
+    assert ["role", "leader"] in cells("info")
+    assert (["ready", "yes"] in cells("info"), cells("info", "ready")) == (
+        True,
+        [["True"]],
+    )  # scripts compare the latter
+    unknown = coordctl(*server.option, "nodes", "deregister", "none", environment=environment)
+    assert (unknown.returncode, "there is no node none" in unknown.stderr) == (3, True)
+    assert run("nodes", "deregister", "h1") == "node h1 is deregistered\n"
+    assert len(cells("nodes")) <= 1
+
+
+def test_a_list_of_servers_without_a_leader_says_so(server: SmallCluster, environment: Environment) -> None:
+    server.replies[InfoRequest] = Info({"role": "follower"})
+    done = coordctl(*server.option, "operator", "raft", "list-peers", environment=environment)
+    assert (done.returncode, "no server leads" in done.stderr) == (0, True)
+
+
+def test_the_operators_commands(server: SmallCluster, environment: Environment) -> None:
+    server.replies[LogRequest] = LogTail((LogRecord(3, 1, "KvPut", "key a"),))
+    server.replies[AddServerRequest] = Ok(4)
+
+    def run(*arguments: str) -> str:
+        done = coordctl(*server.option, "operator", "raft", *arguments, environment=environment)
+        assert done.returncode == 0, done.stderr
+        return done.stdout
+
+    assert "founded" in run("bootstrap")
+    peers = json.loads(run("list-peers", "--output", "json"))
+    assert [(one["name"], one["role"], one["match"]) for one in peers] == [("s1", "leader", 9)]
+    assert run("log").splitlines()[1].split() == ["3", "1", "KvPut", "key", "a"]
+    server.replies[TransferRequest] = Ok(0, "s2#0 leads now")
+    assert run("transfer-leader") == "s2 leads\n"
+    assert json.loads(run("transfer-leader", "--output", "json")) == {"leader": "s2"}
+    run("add-peer", "s4", "--raft", "1.1.1.1:1", "--client", "1.1.1.1:2", "--public-key", "k" * 40)
+    assert server.seen[-1] == AddServerRequest("s4", "1.1.1.1:1", "1.1.1.1:2", "k" * 40)
+    assert run(
+        "add-peer", "s5", "--raft", "1.1.1.1:1", "--client", "1.1.1.1:2", "--public-key", "k" * 40, "--standby"
+    ) == ("s5 stands by\n")
+    added = server.seen[-1]
+    assert isinstance(added, AddServerRequest)
+    assert (added.learner, added.standby) == (True, True), "older servers know only the first"
+    server.replies[RemoveServersRequest] = Ok()
+    assert run("remove-peer", "s4") == "no longer of the cluster: s4\n"
+    assert run("remove-peer", "s2", "s3", "--force") == "no longer of the cluster: s2, s3\n"
+    asked = [one for one in server.seen if isinstance(one, RemoveServersRequest)]
+    assert asked == [RemoveServersRequest(("s4",)), RemoveServersRequest(("s2", "s3"), force=True)]
+    server.replies[MoveServerRequest] = Ok(5)
+    assert run("move-peer", "s4", "--raft", "1.1.1.2:1", "--force") == "the cluster knows the addresses of s4\n"
+    assert MoveServerRequest("s4", "1.1.1.2:1", "", force=True) in server.seen
+    server.replies[ChangeKeyRequest] = Ok()
+    assert run("change-key", "s4", "--public-key", "k" * 40) == "s4 may be restarted with its new key pair\n"
+    assert ChangeKeyRequest("s4", "k" * 40) in server.seen
+
+
+def test_what_the_cluster_does_by_itself(server: SmallCluster, environment: Environment) -> None:
+    one = ServerHealth(ServerId("s1#0"), "1.1.1.1:1", True, True, True, 5, 1, 9, 20_000, zone="x")
+    server.replies[HealthRequest] = ClusterHealth(True, 0, (one,))
+
+    def run(*arguments: str) -> str:
+        return coordctl(*server.option, "operator", "autopilot", *arguments, environment=environment).stdout
+
+    lines = run().splitlines()
+    assert lines[1].split() == ["s1", "leader", "x", "yes", "20", "5"]
+    assert lines[2:] == [
+        "Voters that may fail now without harm: 0.",
+        "The cluster is about to change nothing by itself.",
+    ]
+    server.replies[HealthRequest] = ClusterHealth(True, 0, (one,), ("s2 is removed",))
+    assert run().splitlines()[-1] == "s2 is removed"
+    assert json.loads(run("--output", "json"))["advice"] == ["s2 is removed"]
+
+
+def test_access_control(server: SmallCluster, environment: Environment, tmp_path: Path) -> None:
+    def run(*arguments: str, status: int = 0) -> str:
+        done = coordctl(*server.option, *arguments, environment=environment)
+        assert done.returncode == status, done.stderr
+        return done.stdout
+
+    root, narrow = tmp_path / "root", tmp_path / "narrow"
+    shown = json.loads(run("acl", "bootstrap", "--out", str(root), "--output", "json"))
+    assert stat.S_IMODE(root.stat().st_mode) == 0o600
+    assert "secret" not in shown
+    again = coordctl(*server.option, "acl", "bootstrap", environment=environment)
+    assert (again.returncode, "(reset index: " in again.stderr) == (4, True), "whose token is lost needs the index"
+    run("kv", "put", "a", "b", status=4)
+    for command in (["kv", "list"], ["lock", "info", "unseen"]):
+        assert "left out (token: none given)" in coordctl(*server.option, *command, environment=environment).stderr
+    as_root = ["--token-file", str(root)]
+    run(*as_root, "acl", "policy", "put", "p", '{"key": {"a": "write"}}')
+    run(*as_root, "acl", "token", "create", "--policy", "p", "--out", str(narrow))
+    run(*as_root, "acl", "token", "create", "--policy", "p", "--out", str(narrow), status=2)
+    run("--token-file", str(narrow), "kv", "put", "a", "b")
+    run("--token-file", str(narrow), "kv", "put", "b", "b", status=4)
+    made = json.loads(run(*as_root, "acl", "token", "list", "--output", "json"))
+    known = next(one["accessor"] for one in made if one["policies"] == ["p"])
+    why = json.loads(run(*as_root, "acl", "why", known, "key:a", "write", "--output", "json"))
+    assert why == {"allowed": True, "why": 'key "a" = write, by policy p'}
+    assert "none of its rules" in run(*as_root, "acl", "why", known, "operator", "read", status=4)
+    hcl = 'key "a" { policy = "read" }'
+    (loss,) = json.loads(run(*as_root, "acl", "policy", "write", "p", hcl, "--dry-run", "--output", "json"))
+    assert (loss["accessor"], loss["change"], loss["right"]) == (known, "loses", "key:write a")
+    run("--token-file", str(narrow), "kv", "put", "a", "still")
+    tokens = json.loads(run(*as_root, "acl", "token", "list", "--output", "json"))
+    accessor = next(one["accessor"] for one in tokens if one["policies"] == ["p"])
+    run(*as_root, "acl", "token", "update", "anonymous", "--policy", "p")
+    run("kv", "put", "a", "anybody")
+    run(*as_root, "acl", "token", "update", "anonymous")
+    run("kv", "put", "a", "anybody", status=4)
+    run(*as_root, "acl", "token", "delete", accessor)
+    run(*as_root, "acl", "token", "delete", accessor, status=3)
+    policies = json.loads(run(*as_root, "acl", "policy", "list", "--output", "json"))
+    names = ["global-management", "builtin/global-read-only", "builtin/agent", "p"]
+    assert [one["name"] for one in policies] == names
+    assert policies[0].keys() == policies[-1].keys()
+    run(*as_root, "acl", "policy", "delete", "builtin/agent", status=1)
+    run(*as_root, "acl", "policy", "delete", "no-such", status=3)
+    run(*as_root, "acl", "policy", "delete", "p")
+    run("--token-file", str(narrow), "kv", "put", "a", "b", status=4)
+    secret = root.read_text().strip()
+    assert secret not in json.dumps(tokens)
+
+
+def test_tokens_with_roles_identities_and_an_end(server: SmallCluster, environment: Environment) -> None:
+    def run(*arguments: str, status: int = 0) -> str:
+        done = coordctl(*server.option, "acl", "token", *arguments, environment=environment)
+        assert done.returncode == status, done.stderr
+        return done.stdout + done.stderr
+
+    def told(accessor: str) -> dict[str, Any]:
+        (one,) = [one for one in json.loads(run("list", "--output", "json")) if one["accessor"] == accessor]
+        names = {"service": one["details"]["grants"]["services"], "node": one["details"]["grants"]["nodes"]}
+        return {**one["details"], **one, **{kind: [each[kind] for each in found] for kind, found in names.items()}}
+
+    server.seed(AclSetRole("role1", "ops"))
+    begun = time.time_ns()
+    options = ["--role", "ops", "--service-identity", "web", "--node-identity", "n1", "--expires-after", "8h"]
+    accessor = json.loads(run("create", *options, "--description", "a", "--output", "json"))["accessor"]
+    made = told(accessor)
+    assert (made["role_names"], made["service"], made["node"]) == (["ops"], ["web"], ["n1"])
+    assert begun < made["expires"] - 8 * 3600 * 10**9 < time.time_ns()
+    assert "ops    service:web node:n1" in run("list")
+    run("update", accessor, "--role", "", "--service-identity", "db")
+    changed = told(accessor)
+    assert (changed["role_names"], changed["service"], changed["node"]) == ([], ["db"], ["n1"])
+    assert (changed["description"], changed["expires"]) == ("a", made["expires"])
+    assert "no role 'dev'" in run("create", "--role", "dev", status=3)
+    assert "without a datacenter" in run("create", "--node-identity", "n1:dc1", status=2)
+    assert "gone at once" in run("create", "--expires-ttl", "0", status=2)
+    assert "no token with the accessor" in run("update", "none", status=3)
+
+
+def test_a_file_without_its_sign_is_told_from_a_wrong_text(
+    server: SmallCluster, environment: Environment, tmp_path: Path
+) -> None:
+    def failed(*arguments: str) -> str:
+        done = coordctl(*server.option, *arguments, environment=environment)
+        assert done.returncode == 1
+        return done.stderr
+
+    (file := tmp_path / "a.json").write_text("{}")
+    hint = f"(to read the file, write @{file})"
+    assert hint in failed("acl", "policy", "put", "p", str(file))
+    assert hint in failed("acl", "policy", "write", "p", str(file))
+    assert hint in failed("kv", "import", str(file))
+    assert "`policy write` takes" in failed("acl", "policy", "put", "p", 'key "a" { policy = "read" }')
+    assert "write" not in failed("kv", "import", "x" * 5000)
+
+
+def test_an_unknown_word_of_a_policy_is_told(server: SmallCluster, environment: Environment) -> None:
+    for rules, told in (
+        ('kay "a" { policy = "read" }', "nothing is ruled by kay"),
+        ('key "a" { policy = "read" }', ""),
+    ):
+        done = coordctl(*server.option, "acl", "policy", "write", "p", rules, environment=environment)
+        assert (done.returncode, told in done.stderr, bool(done.stderr)) == (0, True, bool(told))
+
+
+def test_the_default_policy(server: SmallCluster, environment: Environment, tmp_path: Path) -> None:
+    root = tmp_path / "root"
+
+    def run(*arguments: str, status: int = 0) -> str:
+        done = coordctl(*server.option, *arguments, environment=environment)
+        assert done.returncode == status, done.stderr
+        return done.stdout
+
+    def told() -> dict[str, object]:
+        return dict(json.loads(run("--token-file", str(root), "acl", "default", "--output", "json")))
+
+    root.touch(0o600)
+    assert told() == {"access_control": False, "default": "allow"}
+    run("acl", "default", "allow")  # so that the bootstrap denies nobody anything
+    root.unlink()
+    run("acl", "bootstrap", "--out", str(root))
+    run("kv", "put", "a", "b")
+    run("acl", "token", "create", "--management", status=4)
+    run("acl", "default", "deny", status=4)
+    assert told() == {"access_control": True, "default": "allow"}
+    run("--token-file", str(root), "acl", "default", "deny")
+    assert told() == {"access_control": True, "default": "deny"}
+    run("kv", "put", "a", "b", status=4)
+
+
+def test_wrong_rules_are_refused_before_anything_is_sent(server: SmallCluster, environment: Environment) -> None:
+    done = coordctl(*server.option, "acl", "policy", "put", "p", '{"kye": {}}', environment=environment)
+    assert (done.returncode, "kye" in done.stderr) == (1, True)
+    assert not [body for body in server.seen if isinstance(body, Write)]
+    parse_rules('{"key_prefix": {"app/": "write"}, "service": {"web": "read"}}')  # as the help says
+
+
+def test_key_pairs(environment: Environment, tmp_path: Path) -> None:
+    out = tmp_path / "server.key"
+    done = coordctl("keys", "generate", "--out", str(out), environment=environment)
+    public = done.stdout.strip()
+    assert len(public) == 40
+    assert stat.S_IMODE(out.stat().st_mode) == 0o600
+    assert public in out.read_text()
+    again = coordctl("keys", "generate", "--out", str(out), environment=environment)
+    assert (again.returncode, "exists already" in again.stderr) == (2, True)
+
+
+def test_sessions(server: SmallCluster, environment: Environment) -> None:
+    empty = coordctl(*server.option, "session", "list", "--output", "json", environment=environment)
+    assert json.loads(empty.stdout) == []
+    done = coordctl(*server.option, "session", "destroy", "none", environment=environment)
+    assert (done.returncode, done.stdout) == (0, "nothing to end: there is no session none\n")
+
+
+def loaded_by(*arguments: str, environment: Environment) -> set[str]:
+    command = [sys.executable, "-v", "-m", "coordd_cli.main", *arguments]
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60, check=True)
+    return set(re.findall(r"^import '([\w.]+)'", done.stderr, re.MULTILINE))
+
+
+def test_help_explains_each_argument_once(environment: Environment) -> None:
+    shown = coordctl("acl", "token", "delete", "--help", environment=environment).stdout
+    assert re.findall(r"ACCESSOR  .*", shown) == ["ACCESSOR  Not the secret.  [required]"]
+
+
+def test_the_options_of_all_commands_are_named_once(environment: Environment) -> None:
+    for command in ("", "demo", "kv get", "services register"):
+        shown = coordctl(*command.split(), "--help", environment=environment).stdout
+        assert ("--consistency" in shown) == (not command), command
+    assert "--datacenter" in coordctl("dev", "--help", environment=environment).stdout  # one of its own
+
+
+def test_help_loads_neither_zeromq_nor_rich(environment: Environment) -> None:
+    loaded = loaded_by("--help", environment=environment)
+    assert {"typer", "coordd_cli.commands.keys.kv"} <= loaded
+    assert not loaded & {"zmq", "rich", "dnslib", "asyncio", "aiohttp", "sqlite3"}
+
+
+def test_a_command_loads_no_other_one(environment: Environment) -> None:
+    loaded = loaded_by("kv", "--help", environment=environment)
+    commands = {name.removeprefix("coordd_cli.commands.") for name in loaded if name.startswith("coordd_cli.commands.")}
+    assert commands == {"keys", "keys.kv", "keys.copies"}
+
+
+def test_a_reader_that_goes_away_is_no_traceback(server: SmallCluster, environment: Environment) -> None:
+    import subprocess
+    import sys
+
+    reading, writing = os.pipe()
+    os.close(reading)
+    command = [sys.executable, "-m", "coordd_cli.main", *server.option, "kv", "list"]
+    done = subprocess.run(command, env=environment, stdout=writing, stderr=subprocess.PIPE, text=True, timeout=60)
+    os.close(writing)
+    assert "Traceback" not in done.stderr
+
+
+@pytest.mark.parametrize("first", [False, True])
+def test_who_turns_on_access_control_is_told_what_happens(
+    server: SmallCluster, environment: Environment, first: bool
+) -> None:
+    if first:
+        coordctl(*server.option, "acl", "default", "allow", environment=environment)
+    done = coordctl(*server.option, "acl", "bootstrap", environment=environment)
+    assert done.returncode == 0
+    told = "stays allowed" if first else "nothing is allowed without a token"
+    assert told in done.stderr
+    denied = coordctl(*server.option, "acl", "default", "deny", environment=environment)
+    assert denied.returncode == 4
+    reason, advice = denied.stderr.splitlines()
+    assert reason.endswith("(token: none given)")
+    assert "--token-file" in advice

@@ -1,0 +1,262 @@
+"""What users of consul, etcdctl and kubectl type: it works, or the right command is named."""
+
+import json
+import os
+import pty
+import re
+import select
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import pytest
+
+from coordd.messages.command import CheckDefinition, KvPut, Register, ServiceDefinition
+from coordd_cli.parsing import suggestions
+from tests.unit.cli.small_cluster import SmallCluster, coordctl, small_cluster
+
+if TYPE_CHECKING:
+    import click
+
+WORKS = """
+-h | help kv put | kv help put | kv put -h | version -o json | kv version | -v | members | nodes | services -o=json | checks
+session
+kv put a b | kv get a | kv -o json get a | kv delete -recurse a | -output json kv | operator raft | acl token | lock list
+kv put -cas new v | event -name deploy -service web x | event
+"""
+NAMED = """
+catalog services: services | catalog nodes: nodes | kv get -recurse a: kv list PREFIX | kv get -keys a: kv list PREFIX --keys
+kv get -detailed a: -o json | kv ls: kv list | kv rm a: kv delete | kv del a: kv delete | kv set a b: kv put | kv put a -5: -- -5
+members -format=json: -o json | members -http-addr=x: CONSUL_HTTP_ADDR | members -token=x: COORD_TOKEN
+force-leave n: nodes deregister | join h: add-peer | keygen: keys generate | intention list: no service mesh
+connect ca: no service mesh | config list: no service mesh | keyring -list: keys generate | acl role list: /v1/acl/role
+acl policy read: acl policy list | acl token read: acl token list | operator autopilot get-config: Use: coordctl operator autopilot
+operator autopilot set-config -cleanup-dead-servers=false: /v1/operator/autopilot/configuration
+snapshot agent: backup follow | rtt a b: resolve | agent -dev: dev | exec ls: watch | operator usage: sql | get a: kv get KEY
+put a b: kv put KEY VALUE | del a: kv delete KEY | get a --prefix: kv get KEY | member list: operator raft list-peers
+endpoint health: members | endpoint status: members | lease list: session | lease revoke x: session destroy
+move-leader x: transfer-leader | user list: acl token | role list: acl policy | get nodes: nodes
+get services: services | describe node x: nodes | describe service x: services | delete node x: nodes deregister
+services deregister -id=web: the id alone | services register -name=web -port=80: the name alone | members -wan: datacenter list
+watch -type=key -key=a cat: watch kv NAME | operator raft list: list-peers | operator members: list-peers | kv scan a: kv list
+kv edit a: kv put | health service web: services list NAME | unlock a: lock release | lease grant 60: lock NAME
+session create: /v1/session/create | session info x: session list | logs: monitor | dig web: resolve | restart: systemctl
+services rm x: services deregister | nodes rm x: nodes deregister | session ls: session list | status: members
+lock -child-exit-code a: --pass-exit | lock -n=3 a: --places | lock -try=5s a: --wait | lock -shell=false a: sh -c
+kv delete --prefix a: --recurse | watch --prefix a: 'PREFIX*' | watch -key=a cat: watch kv NAME | watch -service=web: watch service
+services -n default: no namespaces | services -A: no namespaces | services --watch: coordctl watch | services -w: coordctl watch
+get svc: services | get pods: services list NAME | get all: services | get no: nodes | get cm x: kv get | get events: timeline
+delete pod x: services deregister | describe svc x: services list | edit svc web: kv put | label node n a=b: --tag | svc: services
+explain services: help | api-resources: help | taint node x: maint --enable | scale web: systemd | rollout restart x: systemd
+port-forward web 80: resolve | compact 5: info | make-mirror x: backup follow | lease keep-alive x: lock NAME
+lease timetolive x: session list | session renew x: lock NAME | import etcd: make-mirror
+tls cert create -server -dc dc1: tls cert create HOST | members -server: ADDRESS@KEY
+kv tree: kv list | checks critical: checks | members -filter=x: jq
+kv put a b --lease=1: /v1/session/create | kv put a b --ttl 5s: /v1/session/create | acl token create -ttl=1h: --expires-ttl
+get --limit 5: kv get | kv list a --limit 5: head | kv get --print-value-only a: prints the value | kv get a -raw: prints the value
+services list -tags: tags are shown | checks -state=critical: stands first | members -status=alive: stands first
+operator raft remove-peer -address=h:1: the name alone | debug -duration=10s: coordctl monitor | validate -quiet x: /dev/null
+services web: services list web | nodes h1: nodes list h1 | session x: session list
+template -template a:b: template --consul | members -segment=x: no segments | acl role create -name x: /v1/acl/role
+"""
+
+
+pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning:click", "ignore:'click:DeprecationWarning")
+"""typer uses names that click will drop; its versions are bounded for that."""
+
+
+def lines(text: str) -> list[str]:
+    return [one.strip() for one in re.split(r"\||\n", text) if one.strip()]
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SmallCluster]:
+    with small_cluster(tmp_path_factory.mktemp("habits") / "agent.sock") as made:
+        checks = (CheckDefinition("c", "c", service_id="db", status="critical"),)
+        made.seed(
+            Register(
+                "n1", "10.0.0.1", services=(ServiceDefinition("db", "db"), ServiceDefinition("a", "a")), checks=checks
+            )
+        )
+        yield made
+
+
+@pytest.mark.timeout(600)
+def test_what_works(server: SmallCluster, environment: dict[str, str]) -> None:
+    settings = environment | {"COORD_SERVERS": server.option[1], "COORD_TIMEOUT_S": "60"}
+    server.seed(Register("n1", "10.0.0.1", services=(ServiceDefinition("db", "db"),)))
+    for typed in lines(WORKS):
+        done = coordctl(*typed.split(), environment=settings)
+        assert (done.returncode, bool(done.stdout), done.stderr) == (0, True, ""), (typed, done)
+
+
+def test_a_file_is_no_name_of_a_service(environment: dict[str, str], tmp_path: Path) -> None:
+    """`consul services register web.json` reads it."""
+    file = tmp_path / "web.json"
+    file.write_text('{"service": {"name": "web"}}')
+    done = coordctl("services", "register", str(file), environment=environment)
+    assert (done.returncode, "services_dir" in done.stderr, "coordctl reload" in done.stderr) == (2, True, True), done
+
+
+@pytest.mark.timeout(600)
+def test_what_has_another_name_here_is_named(capsys: pytest.CaptureFixture[str]) -> None:
+    from coordd_cli.main import app
+
+    for line in lines(NAMED):
+        typed, _, name = line.partition(": ")
+        with pytest.raises(SystemExit) as ended:
+            app(typed.split(), prog_name="coordctl")
+        told = capsys.readouterr().err
+        assert ended.value.code == 2
+        assert name in told, (typed, told)
+
+
+@pytest.mark.parametrize(
+    "typed", ["kv get -o json", "-o=json kv put a", "kv get a --bogus --output=json", "nope -o json"]
+)
+def test_who_asks_for_json_gets_an_error_of_usage_so(typed: str, environment: dict[str, str]) -> None:
+    done = coordctl(*typed.split(), environment=environment)
+    said = json.loads(done.stderr.splitlines()[-1])
+    assert (done.returncode, done.stdout, said["error"], said["exit"], bool(said["text"])) == (2, "", "usage", 2, True)
+
+
+def test_an_option_is_not_taken_for_a_value(capsys: pytest.CaptureFixture[str]) -> None:
+    from coordd_cli.main import app
+
+    for typed, is_value in (("lock -bogus a", False), ("kv put a -bogus", True), ("lock -5", True)):
+        with pytest.raises(SystemExit):
+            app(typed.split(), prog_name="coordctl")
+        assert ("stands behind --" in capsys.readouterr().err) == is_value, typed
+
+
+def test_a_command_without_its_arguments_says_which_is_missing(capsys: pytest.CaptureFixture[str]) -> None:
+    import click
+    import typer
+
+    from coordd_cli.main import app
+
+    root = typer.main.get_command(app)
+    tried = 0
+    for words, command in commands_below(click.Context(root, info_name="coordctl")):
+        wanted = [one for one in command.params if one.required]
+        if not wanted or words == ["lock", "run"]:  # `run` is never typed
+            continue
+        tried += 1
+        with pytest.raises(SystemExit) as ended:
+            app(words, prog_name="coordctl")
+        told = capsys.readouterr().err
+        assert (ended.value.code, f"Missing {wanted[0].param_type_name} '" in told) == (2, True), (words, told)
+    assert tried > 40
+
+
+def commands_below(context: "click.Context") -> "Iterator[tuple[list[str], click.Command]]":
+    """Every command that has none of its own, with the words that lead to it."""
+    import click
+
+    assert isinstance(context.command, click.Group)
+    for name in context.command.list_commands(context):
+        command = context.command.get_command(context, name)
+        assert command is not None
+        if isinstance(command, click.Group):
+            inner = click.Context(command, info_name=name, parent=context)
+            yield from (([name, *words], found) for words, found in commands_below(inner))
+        else:
+            yield [name], command
+
+
+def test_every_command_that_is_named_exists() -> None:
+    import click
+    import typer
+
+    from coordd_cli.main import app
+
+    root = typer.main.get_command(app)
+    for typed in (*suggestions.CONSUL.values(), *suggestions.OTHERS.values()):
+        context, command = click.Context(root, info_name="coordctl"), root
+        for word in re.split(r"[ ,;]", typed):
+            if not isinstance(command, click.Group) or not re.fullmatch("[a-z-]+", word) or word.startswith("-"):
+                break
+            found = command.get_command(context, word)
+            assert found is not None, typed
+            command = found
+
+
+def test_the_manual_names_the_same_commands() -> None:
+    page = (Path(__file__).parents[3] / "docs/from-consul.md").read_text(encoding="utf-8")
+    for typed, here in suggestions.CONSUL.items():
+        assert f"| `{typed}` | {here} |" in page, f"| `{typed}` | {here} |"
+
+
+def test_a_reader_that_goes_away_is_no_fault(cluster: SmallCluster, environment: dict[str, str]) -> None:
+    for number in range(3):
+        cluster.seed(KvPut(f"pipe/{number}", b"x" * 100))
+    command = [sys.executable, "-m", "coordd_cli.main", "--agent", cluster.address.removeprefix("ipc://"), "kv", "list"]
+    reading, writing = os.pipe()
+    os.close(reading)
+    try:
+        done = subprocess.run(command, env=environment, stdout=writing, stderr=subprocess.PIPE, timeout=60)
+    finally:
+        os.close(writing)
+    assert done.stderr == b""
+
+
+def test_what_another_encoding_lacks_is_escaped(cluster: SmallCluster, environment: dict[str, str]) -> None:
+    cluster.seed(KvPut("encoding/łü", b""))
+    command = [sys.executable, "-m", "coordd_cli.main", "--agent", cluster.address.removeprefix("ipc://")]
+    for encoding, name in (
+        ("ascii", r"encoding/\u0142\u00fc"),
+        ("latin-1", r"encoding/\u0142ü"),
+        ("utf-8", "encoding/łü"),
+    ):
+        for output in ("table", "json"):
+            done = subprocess.run(
+                [*command, "kv", "list", "encoding/", "-o", output],
+                env=environment | {"PYTHONIOENCODING": encoding},
+                capture_output=True,
+                check=True,
+                timeout=60,
+            )
+            assert name in done.stdout.decode(encoding)
+            assert output == "table" or json.loads(done.stdout.decode(encoding))[0]["key"] == "encoding/łü"
+
+
+def test_at_a_narrow_terminal_no_word_is_broken_and_what_is_not_well_comes_first_in_colour(
+    cluster: SmallCluster, environment: dict[str, str]
+) -> None:
+    name = "0123abcd-0123-4567-89ab-0123456789ab"
+    cluster.seed(Register(name, "10.0.0.2", services=(ServiceDefinition(name, name, ("one", "two", "three", "four")),)))
+    program = [sys.executable, "-m", "coordd_cli.main", "--agent", cluster.address.removeprefix("ipc://"), "services"]
+    pid, descriptor = pty.fork()
+    if pid == 0:
+        os.execve(program[0], program, environment | {"COLUMNS": "50", "TERM": "xterm"})
+    shown = b""
+    while select.select([descriptor], [], [], 60)[0]:
+        try:
+            shown += os.read(descriptor, 4096)
+        except OSError:  # it has ended
+            break
+    os.waitpid(pid, 0)
+    os.close(descriptor)
+    text = shown.decode()
+    assert name in text
+    assert text.splitlines()[1].startswith("db ")
+    assert "\x1b[1;31mcritical" in text
+
+
+def test_a_value_from_a_file(cluster: SmallCluster, environment: dict[str, str], tmp_path: Path) -> None:
+    file = tmp_path / "value"
+    file.write_bytes(b"\xff from a file")
+
+    def put(*value: str) -> str:
+        agent = ("--agent", cluster.address.removeprefix("ipc://"))
+        done = coordctl(*agent, "kv", "put", "v", *value, environment=environment, stdin=b"from stdin")
+        assert done.returncode == 0, done.stderr
+        return coordctl(*agent, "kv", "get", "v", environment=environment).stdout
+
+    assert put(f"@{file}") == "\udcff from a file"
+    assert put("@-") == "from stdin"
+    assert put("@alice") == "@alice"
+    assert put("--literal", f"@{file}") == f"@{file}"
+    assert put("--literal", "-") == "-"

@@ -1,0 +1,49 @@
+"""What `coordctl members` asks of the servers: what it costs them follows from the agents, not from all checks."""
+
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from coordd.messages.command import CheckDefinition, Register, ServiceDefinition
+from coordd.messages.query import Checks, NodeInfo, Query
+from coordd.services.check_kinds import CONFLICT_CHECK, NODE_CHECK, SCRIPTS_OFF
+from tests.unit.state.world import World
+
+
+@pytest.mark.filterwarnings("ignore:.*is deprecated and will be removed in Click 9:DeprecationWarning")  # typer uses it
+def test_only_checks_that_tell_of_agents_are_read() -> None:
+    from coordd_cli.commands.members.cluster import _agents
+
+    world = World()
+    told = {NODE_CHECK: "alive", CONFLICT_CHECK: "two agents", "script": SCRIPTS_OFF}
+    own = tuple(CheckDefinition(id, "", "passing", output=output) for id, output in told.items())
+    many = tuple(CheckDefinition(f"c{number}", "", "passing", "web", "fine") for number in range(50))
+    world.done(Register("n1", "10.0.0.1", services=(ServiceDefinition("web", "web"),), checks=(*own, *many)))
+    read: list[str] = []
+
+    def answer(query: Query, kind: type, consistency: str) -> Any:
+        found = world.value(query)
+        if isinstance(found, Checks):
+            read.extend(one.check.id for one in found.checks)
+        return found
+
+    notes: list[str] = []
+    call = SimpleNamespace(link=SimpleNamespace(read=answer), render=SimpleNamespace(note=notes.append))
+    (agent,) = _agents(cast(Any, call))
+    assert (agent["name"], agent["state"]) == ("n1", "alive")
+    assert notes == ["two agents", f"n1: check script is not run: {SCRIPTS_OFF}"]
+    assert sorted(read) == sorted(told)
+    world.close()
+
+
+def test_hosts_that_tell_one_address_are_named() -> None:
+    from coordd_cli.commands.members.cluster import _same_addresses
+
+    def node(name: str, address: str) -> NodeInfo:
+        return NodeInfo(name, address, "", {}, {}, 1, 1)
+
+    alone = [node("a", "10.0.0.1"), node("b", "10.0.0.2"), node("c", "127.0.0.1"), node("d", "127.0.0.1")]
+    assert list(_same_addresses(alone)) == []
+    (note,) = _same_addresses([*alone, node("e", "10.0.0.1")])
+    assert note.startswith("a, e have one address, 10.0.0.1")

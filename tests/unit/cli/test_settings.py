@@ -1,0 +1,161 @@
+"""Where settings come from, which place wins, and that errors name it."""
+
+from pathlib import Path
+
+import pytest
+
+from coordd.errors import ConfigError
+from coordd.settings.config import load
+from coordd_cli.settings import CliSettings, Resolved, Server, default_agent_socket, resolve, user_file
+from tests.unit.settings.examples import CONFIGS, check_strict
+
+KEY = "rq:rM>}U?@Lns47E1%kR.o@n%FcmmsL/@{H8]yf7"
+NOWHERE = Path("/nonexistent/coordctl.toml")
+
+
+def write(path: Path, text: str) -> Path:
+    path.write_text(text)
+    return path
+
+
+def test_the_first_place_wins(tmp_path: Path) -> None:
+    system = write(
+        tmp_path / "system.toml", 'output = "json"\ntimeout_s = 1\nconsistency = "stale"\nagent = "own.sock"'
+    )
+    user = write(tmp_path / "user.toml", "timeout_s = 2\n")
+    resolved = resolve({"output": "table"}, {"COORD_TIMEOUT_S": "3", "COORD_TOKEN": ""}, user, system)
+    assert resolved.settings == CliSettings(
+        output="table", timeout_s=3.0, consistency="stale", agent=tmp_path / "own.sock"
+    )
+    assert {key: resolved.source(key) for key in ("output", "timeout_s", "consistency", "token")} == {
+        "output": "option --output",
+        "timeout_s": "COORD_TIMEOUT_S",
+        "consistency": str(system),
+        "token": "default",
+    }
+
+
+@pytest.mark.parametrize(
+    ("options", "environ", "over_http", "token"),
+    [
+        ({}, {}, True, "theirs"),
+        ({"agent": Path("a")}, {}, False, "theirs"),
+        ({}, {"COORD_AGENT": "ipc:///a"}, False, "theirs"),
+        ({}, {"COORD_SERVERS": "10.0.0.1:1@" + "k" * 40}, False, "theirs"),
+        ({}, {"COORD_TOKEN": "ours"}, True, "ours"),
+        ({}, {"COORD_HTTP": "http://other"}, True, "theirs"),
+    ],
+)
+def test_what_consul_is_told_counts_where_nothing_else_is_said(
+    options: dict[str, object], environ: dict[str, str], over_http: bool, token: str
+) -> None:
+    consul = {"CONSUL_HTTP_ADDR": "127.0.0.1:8500", "CONSUL_HTTP_TOKEN": "theirs"}
+    resolved = resolve(options, consul | environ, NOWHERE, NOWHERE)
+    assert resolved.over_http is over_http
+    assert resolved.read_token() == token
+    assert resolved.settings.http == environ.get("COORD_HTTP", "127.0.0.1:8500")
+
+
+def test_what_consul_is_told_of_https() -> None:
+    consul = {
+        "CONSUL_HTTP_ADDR": "10.0.0.1:8501/sub",
+        "CONSUL_HTTP_SSL": "true",
+        "CONSUL_HTTP_SSL_VERIFY": "false",
+        "CONSUL_HTTP_AUTH": "ann:secret",
+        "CONSUL_CACERT": "/ca.pem",
+        "CONSUL_CAPATH": "/authorities",
+        "CONSUL_CLIENT_CERT": "/ann.pem",
+        "CONSUL_CLIENT_KEY": "/ann-key.pem",
+        "CONSUL_TLS_SERVER_NAME": "h1",
+    }
+    assert resolve({}, consul, NOWHERE, NOWHERE).settings == CliSettings(
+        http="https://10.0.0.1:8501/sub",
+        http_auth="ann:secret",
+        http_ca_file=Path("/ca.pem"),
+        http_ca_dir=Path("/authorities"),
+        http_cert_file=Path("/ann.pem"),
+        http_key_file=Path("/ann-key.pem"),
+        http_server_name="h1",
+        http_verify=False,
+    )
+    ours = {"COORD_HTTP": "http://other", "COORD_HTTP_CA_FILE": "/own.pem", "COORD_HTTP_VERIFY": "1"}
+    settings = resolve({}, consul | ours, NOWHERE, NOWHERE).settings
+    assert (settings.http, settings.http_ca_file, settings.http_verify) == ("http://other", Path("/own.pem"), True)
+
+
+@pytest.mark.parametrize(
+    ("options", "environ", "content", "sentence"),
+    [
+        ({"output": "xml"}, {}, "", "option --output: output = 'xml': must be one of table, json"),
+        ({"timeout_s": 0.0}, {}, "", "option --timeout: timeout_s = 0.0: must be a number from 0.05 to 3600 (s)"),
+        ({"servers": ["1.2.3.4:1"]}, {}, "", "option --server: servers = ['1.2.3.4:1']: must be ADDRESS@PUBLICKEY"),
+        ({}, {"COORD_OUTPUT": "xml"}, "", "COORD_OUTPUT: output = 'xml': must be one of table, json"),
+        ({}, {"COORD_TIMEOUT_S": "soon"}, "", "COORD_TIMEOUT_S: timeout_s = 'soon': must be a number"),
+        ({}, {}, "outptu = 1", "{file}: outptu is not a known setting; the nearest is output"),
+        ({}, {}, "output = 'xml'", "{file}: output = 'xml': must be one of table, json"),
+        ({"output": "json"}, {}, "output = 'xml'", "{file}: output = 'xml': must be one of table, json"),
+        ({}, {}, "output", "{file}: is not valid TOML"),
+    ],
+)
+def test_errors_name_the_place(
+    tmp_path: Path, options: dict[str, object], environ: dict[str, str], content: str, sentence: str
+) -> None:
+    file = write(tmp_path / "user.toml", content)
+    with pytest.raises(ConfigError) as caught:
+        resolve(options, environ, file, NOWHERE)
+    assert str(caught.value).startswith(sentence.format(file=file))
+
+
+def resolved(options: dict[str, object], environ: dict[str, str]) -> Resolved:
+    return resolve(options, environ, NOWHERE, NOWHERE)
+
+
+def test_servers_or_the_agent_as_the_stronger_place_says() -> None:
+    servers = f"127.0.0.1:1@{KEY},[::1]:2@{KEY}"
+    assert not resolved({}, {}).direct
+    assert resolved({}, {"COORD_SERVERS": servers}).direct
+    assert resolved({}, {"COORD_SERVERS": servers}).servers == (Server("127.0.0.1:1", KEY), Server("[::1]:2", KEY))
+    assert not resolved({"agent": "/a"}, {"COORD_SERVERS": servers}).direct
+    assert resolved({"servers": [servers.split(",")[0]]}, {"COORD_AGENT": "/a"}).direct
+    assert resolved({}, {"COORD_AGENT": "ipc:///a"}).settings.agent == Path("/a")
+
+
+def test_the_token_of_the_stronger_place(tmp_path: Path) -> None:
+    file = write(tmp_path / "token", "from-file\n")
+    assert resolved({"token_file": str(file)}, {"COORD_TOKEN": "secret"}).read_token() == "from-file"
+    assert resolved({}, {"COORD_TOKEN": "secret", "COORD_TOKEN_FILE": str(file)}).read_token() == "secret"
+    assert resolved({}, {"COORD_TOKEN_FILE": str(file)}).token_source == "COORD_TOKEN_FILE"
+    assert resolved({}, {}).read_token() == ""
+    with pytest.raises(ConfigError, match=r"token file /nowhere \(COORD_TOKEN_FILE\) can't be read: No such file"):
+        resolved({}, {"COORD_TOKEN_FILE": "/nowhere"}).read_token()
+
+
+def test_a_token_as_it_was_printed(tmp_path: Path) -> None:
+    file = write(tmp_path / "token", "accessor  a1\nsecret    from-file\n")
+    assert resolved({"token_file": str(file)}, {}).read_token() == "from-file"
+    assert resolved({}, {"COORD_TOKEN": "secret\r\n"}).read_token() == "secret"
+    with pytest.raises(ConfigError, match="the token of COORD_TOKEN holds more than one token"):
+        resolved({}, {"COORD_TOKEN": "a\nb"}).read_token()
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_a_token_file_as_editors_save_it(tmp_path: Path, encoding: str) -> None:
+    """The mark at its beginning is no part of the secret."""
+    file = tmp_path / "token"
+    file.write_text("secret\r\n", encoding=encoding)
+    assert resolved({"token_file": str(file)}, {}).read_token() == "secret"
+
+
+def test_default_places(tmp_path: Path) -> None:
+    assert user_file({"HOME": "/home/a"}) == Path("/home/a/.config/coordd/coordctl.toml")
+    assert user_file({"HOME": "/home/a", "XDG_CONFIG_HOME": "/x"}) == Path("/x/coordd/coordctl.toml")
+    system = tmp_path / "agent.sock"
+    assert default_agent_socket({}) == Path("/run/coordd/agent.sock")
+    assert default_agent_socket({"XDG_RUNTIME_DIR": "/x"}, system) == Path("/x/coordd/agent.sock")
+    system.touch()
+    assert default_agent_socket({"XDG_RUNTIME_DIR": "/x"}, system) == system
+
+
+def test_the_example_changes_nothing() -> None:
+    assert load(CliSettings, CONFIGS / "coordctl.toml") == CliSettings()
+    check_strict({}, CliSettings, "")

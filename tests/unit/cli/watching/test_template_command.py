@@ -1,0 +1,241 @@
+"""Templates and watches whose command or file fails. `tests/e2e/keys/test_watches.py` has them at a cluster."""
+
+import os
+import pty
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from coordd.messages.client import Subscribe
+from coordd.messages.command import AclBootstrap, KvPut, Register, ServiceDefinition
+from tests.e2e.cluster import wait_for
+from tests.support.small_disk import fill, small_disk
+from tests.unit.cli.small_cluster import SmallCluster, coordctl
+
+
+@contextmanager
+def going_on(
+    environment: dict[str, str], folder: Path, *arguments: str, out: Path | None = None
+) -> Iterator[tuple[Path, "subprocess.Popen[bytes]"]]:
+    """A command that does not end. Gives the file with what it says to people."""
+    said = folder / "said"
+    with said.open("wb") as errors, (out or folder / "out").open("wb") as output:
+        command = [sys.executable, "-m", "coordd_cli.main", *arguments]
+        process = subprocess.Popen(command, env=environment, stdout=output, stderr=errors)
+    try:
+        yield said, process
+        assert process.poll() is None, "it has ended"
+    finally:
+        process.kill()
+        process.wait()
+
+
+@pytest.mark.needs("mounts")
+def test_a_template_goes_on_without_agent_space_and_command(environment: dict[str, str], tmp_path: Path) -> None:
+    source, script, ran = tmp_path / "in.j2", tmp_path / "later", tmp_path / "ran"
+    source.write_text("text")
+    with small_disk(tmp_path / "disk", 1) as disk:
+        ballast = fill(disk)
+        arguments = ("template", f"{source}:{disk / 'made'}", "--", str(script))
+        with going_on(environment, tmp_path, *arguments) as (said, _):
+            wait_for(lambda: "made can't be written: No space left" in said.read_text(), "the full disk")
+            ballast.unlink()
+            wait_for(lambda: "later can't be run: No such file" in said.read_text(), "the missing command")
+            wait_for(lambda: f"{environment['COORD_AGENT']} can't be reached" in said.read_text(), "the agent")
+            script.write_text(f"#!/bin/sh\ntouch {ran}\n")
+            script.chmod(0o755)
+            wait_for(ran.exists, "the command")
+        assert (disk / "made").read_text() == "text"
+
+
+@pytest.mark.needs("mounts")
+def test_what_is_printed_on_a_full_disk_is_whole_once_there_is_space(
+    environment: dict[str, str], tmp_path: Path
+) -> None:
+    source = tmp_path / "in.j2"
+    source.write_text("text " * 3000)
+    with small_disk(tmp_path / "disk", 1) as disk:
+        ballast = fill(disk)
+        with going_on(environment, tmp_path, "template", f"{source}:-", out=disk / "out") as (said, _):
+            wait_for(lambda: "output can't be written: no space left" in said.read_text(), "the full disk")
+            ballast.unlink()
+            wait_for(lambda: (disk / "out").read_text() == "text " * 3000, "all of it")
+
+
+def test_what_can_only_fail_once_is_an_error(environment: dict[str, str], tmp_path: Path) -> None:
+    source = tmp_path / "in.j2"
+    source.write_text("text")
+    missing = f"{source}:{tmp_path / 'none' / 'out'}"
+    for arguments, status, reason in (
+        (("template", missing), 2, "can't be written"),
+        (("template", f"{source}:-", "--once"), 1, "no agent can be reached"),
+    ):
+        done = coordctl(*arguments, environment=environment)
+        assert (done.returncode, reason in done.stderr) == (status, True), done.stderr
+
+
+def test_a_file_is_not_emptied_when_its_keys_are_gone(
+    server: SmallCluster, environment: dict[str, str], tmp_path: Path
+) -> None:
+    made = tmp_path / "authorized_keys"
+    for name, options, text in (
+        ("in.ctmpl", ["--consul"], '{{ range safeTree "ssh/" }}{{ .Value }}\n{{ end }}'),
+        ("in.j2", [], '{% for one in keys("ssh/", required=true) %}{{ one.value }}\n{% endfor %}'),
+    ):
+        source = tmp_path / name
+        source.write_text(text)
+        arguments = (*server.option, "template", f"{source}:{made}", "--once", *options, "--", "echo", "run")
+        made.write_text("ssh-ed25519 AAAA\n")
+        done = coordctl(*arguments, environment=environment)
+        assert (done.returncode, done.stdout, made.read_text()) == (1, "", "ssh-ed25519 AAAA\n")
+        assert "there are no keys that begin with 'ssh/'" in done.stderr
+
+
+def test_templates_are_read_again_on_sighup_and_files_in_them_followed(
+    server: SmallCluster, environment: dict[str, str], tmp_path: Path
+) -> None:
+    source, included, made = tmp_path / "in.ctmpl", tmp_path / "included", tmp_path / "made"
+    source.write_text(f'one {{{{ file "{included}" }}}}')
+    arguments = (*server.option, "template", "--consul", f"{source}:{made}")
+    with going_on(environment, tmp_path, *arguments) as (said, process):
+        wait_for(lambda: "included: can't be read: no such file" in said.read_text(), "the missing file")
+        included.write_text("a")
+        wait_for(lambda: made.exists() and made.read_text() == "one a", "it")
+        included.write_text("b")
+        wait_for(lambda: made.read_text() == "one b", "its change")
+        source.write_text("{{ if }}")
+        process.send_signal(signal.SIGHUP)
+        wait_for(lambda: "the template is used as it was" in said.read_text(), "the wrong template")
+        source.write_text(f'two {{{{ file "{included}" }}}}')
+        process.send_signal(signal.SIGHUP)
+        wait_for(lambda: made.read_text() == "two b", "the new template")
+
+
+def test_a_watch_reads_its_token_again_on_sighup(
+    server: SmallCluster, environment: dict[str, str], tmp_path: Path
+) -> None:
+    token = tmp_path / "token"
+    token.write_text("")
+    with going_on(environment, tmp_path, *server.option, "watch", "kv", "--token-file", str(token)) as (_, process):
+        wait_for(lambda: any(isinstance(one, Subscribe) for one in server.seen), "the watch")
+        token.write_text("not-a-token")
+        process.send_signal(signal.SIGHUP)
+        wait_for(lambda: "not-a-token" in server.tokens, "the new token")
+
+
+def test_what_the_token_hides_is_no_secret(server: SmallCluster, environment: dict[str, str], tmp_path: Path) -> None:
+    """A file without it looks as if it were not there."""
+    server.seed(KvPut("app/a", b"1"))
+    server.seed(AclBootstrap("root", bytes(32)))
+    source = tmp_path / "in.j2"
+    source.write_text('{{ keys("app/")|length }}')
+    arguments = (*server.option, "template", f"{source}:{tmp_path / 'made'}")
+    done = coordctl(*arguments, "--once", environment=environment)
+    assert (done.returncode, done.stderr.count("what the token may not read is left out")) == (0, 1)
+    with going_on(environment, tmp_path, *arguments) as (said, _):
+        wait_for(lambda: "what the token may not read is left out" in said.read_text(), "the remark")
+
+
+@pytest.mark.parametrize(
+    ("text", "content", "hidden"),
+    [
+        ('{% for one in service("web") %}{{ one.address }}{% endfor %}', "10.0.0.1", "service 'web'"),
+        ("{% for one in services() %}{{ one.service }}{% endfor %}", "web", "the services"),
+        ("{% for one in nodes() %}{{ one.node }}{% endfor %}", "n1", "the nodes"),
+        ('{% if node("n1") %}n1{% endif %}', "n1", "node 'n1'"),
+        ('{% for one in keys("app/") %}{{ one.name }}{% endfor %}', "a", "the keys below 'app/'"),
+    ],
+)
+def test_a_token_without_rights_empties_no_file_at_a_new_start(
+    server: SmallCluster, environment: dict[str, str], tmp_path: Path, text: str, content: str, hidden: str
+) -> None:
+    """Nothing is known then of what the token could read before."""
+    server.seed(Register("n1", "10.0.0.1", services=(ServiceDefinition("web", "web"),)))
+    server.seed(KvPut("app/a", b"1"))
+    source, made = tmp_path / "in.j2", tmp_path / "made"
+    source.write_text(text)
+    template = (*server.option, "template", f"{source}:{made}", "--once")
+    assert coordctl(*template, environment=environment).returncode == 0
+    server.seed(AclBootstrap("root", bytes(32)))
+    done = coordctl(*template, environment=environment)
+    assert (done.returncode, made.read_text()) == (4, content)
+    assert f"may not read all of {hidden}, so" in done.stderr
+
+
+def test_a_token_without_rights_removes_nothing(
+    server: SmallCluster, environment: dict[str, str], tmp_path: Path
+) -> None:
+    server.seed(Register("n1", "10.0.0.1", services=(ServiceDefinition("web", "web"),)))
+    seen = tmp_path / "seen"
+    watch = (*server.option, "watch", "service", "web", "--state", str(seen))
+    with going_on(environment, tmp_path, *watch):
+        wait_for(seen.exists, "what was seen")
+    server.seed(AclBootstrap("root", bytes(32)))
+    with going_on(environment, tmp_path, *watch) as (said, _):
+        wait_for(lambda: "what the token may not read is left out" in said.read_text(), "the remark")
+        assert (tmp_path / "out").read_text() == ""
+
+
+def test_who_closes_the_terminal_ends_a_template(
+    server: SmallCluster, environment: dict[str, str], tmp_path: Path
+) -> None:
+    (tmp_path / "in.j2").write_text("text")
+    made = tmp_path / "made"
+    pid, descriptor = pty.fork()
+    if not pid:
+        command = [sys.executable, "-m", "coordd_cli.main", *server.option, "template", f"{tmp_path / 'in.j2'}:{made}"]
+        os.execve(sys.executable, command, environment)
+    wait_for(made.exists, "the file")
+    os.close(descriptor)
+    wait_for(lambda: os.waitpid(pid, os.WNOHANG)[0] == pid, "the end")
+
+
+def test_the_command_of_consul_template_is_told_where_it_stands_here(
+    environment: dict[str, str], tmp_path: Path
+) -> None:
+    (tmp_path / "in.ctmpl").write_text("text")
+    done = coordctl("template", f"{tmp_path}/in.ctmpl:/x/out:nginx -s reload", environment=environment)
+    assert done.returncode == 2
+    assert f"coordctl template {tmp_path}/in.ctmpl:/x/out -- nginx -s reload" in done.stderr
+
+
+def test_a_command_that_failed_is_due_at_the_next_start(
+    server: SmallCluster, environment: dict[str, str], tmp_path: Path
+) -> None:
+    """The file is then as it should be, but whoever reads it has not heard of it."""
+    source, target = tmp_path / "in.j2", tmp_path / "out"
+    source.write_text("text")
+
+    def run(*command: str) -> tuple[int, str]:
+        done = coordctl(
+            *server.option, "template", f"{source}:{target}", "--once", "--", *command, environment=environment
+        )
+        return done.returncode, done.stdout
+
+    assert run("false")[0] == 1
+    assert target.read_text() == "text"
+    assert run("false")[0] == 1
+    assert run("echo", "reloaded") == (0, "reloaded\n")
+    assert run("echo", "reloaded") == (0, "")
+    assert sorted(path.name for path in tmp_path.iterdir() if "out" in path.name) == ["out"]
+
+
+def test_a_file_that_can_not_be_written_is_told_before_anything_is_done(
+    server: SmallCluster, environment: dict[str, str], tmp_path: Path
+) -> None:
+    (tmp_path / "file").touch()
+    (tmp_path / "loop").symlink_to("loop")
+    for name in ("missing/state", "file/state", "loop", "n" * 300):
+        state = tmp_path / name
+        for arguments in (
+            ("watch", "kv", "--state", str(state), "--", "echo", "run"),
+            ("template", f"{tmp_path / 'file'}:{state}"),
+        ):
+            done = coordctl(*server.option, *arguments, environment=environment)
+            assert (done.returncode, done.stdout) == (2, "")
+            assert done.stderr.startswith(f"coordctl: {state} can't be written: ")

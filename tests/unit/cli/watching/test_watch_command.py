@@ -1,0 +1,65 @@
+"""Where `coordctl watch --changes` resumes, and how it splits the name from the command."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from coordd.messages.command import KvPut, Register
+from tests.e2e.cluster import wait_for
+from tests.unit.cli.small_cluster import SmallCluster
+from tests.unit.cli.watching.test_template_command import going_on
+
+
+def keys_until(last: str, environment: dict[str, str], folder: Path, *arguments: str) -> list[str]:
+    """Run a watch until it has printed the key `last` and saved its index. Return the printed keys."""
+
+    def printed() -> list[str] | None:
+        lines = [json.loads(line) for line in (folder / "out").read_text().split("\n")[:-1]]
+        if not lines or lines[-1]["id"] != last or not (folder / "seen").exists():
+            return None
+        is_saved = json.loads((folder / "seen").read_text())["index"] == lines[-1]["index"]
+        return [line["id"] for line in lines] if is_saved else None
+
+    with going_on(environment, folder, *arguments):
+        return wait_for(printed, f"the change of {last}")
+
+
+def test_restart_neither_skips_nor_repeats_changes(
+    server: SmallCluster, environment: dict[str, str], tmp_path: Path
+) -> None:
+    seen = tmp_path / "seen"
+    watch = (*server.option, "watch", "kv", "orders/*", "--changes", "--json", "--state", str(seen))
+    with going_on(environment, tmp_path, *watch):
+        wait_for(seen.exists, "the starting position")
+    start = json.loads(seen.read_text())["index"]
+    server.seed(KvPut("orders/1", b"a"))
+    assert keys_until("orders/1", environment, tmp_path, *watch) == ["orders/1"]
+    server.seed(KvPut("orders/2", b"a"))
+    assert keys_until("orders/2", environment, tmp_path, *watch, "--since", str(start)) == ["orders/2"]
+    server.seed(KvPut("orders/3", b"a"))
+    later = server.state.world.machine.applied
+    server.seed(KvPut("orders/4", b"a"))
+    assert keys_until("orders/4", environment, tmp_path, *watch, "--since", str(later)) == ["orders/4"]
+
+
+@pytest.mark.parametrize(
+    ("words", "output"),
+    [
+        (("node", "--", "cat"), '"id":"n1"'),
+        (("service", "--", "sh", "-c", "echo ran"), "ran"),
+        (("kv", "--", "echo", "ran"), "ran"),
+        (("kv", "--", "/bin/cat"), '"id":"-x"'),
+        (("kv", "--", "-x"), "added -x"),
+        (("kv", "--", "cat"), "added cat"),
+        (("kv", "--", "-x", "cat"), '"id":"-x"'),
+        (("node", "--", "n1"), "added n1"),
+    ],
+)
+def test_first_word_after_the_separator_is_a_command_or_a_name(
+    server: SmallCluster, environment: dict[str, str], tmp_path: Path, words: tuple[str, ...], output: str
+) -> None:
+    for command in (Register("n1", "10.0.0.1"), KvPut("-x", b"1"), KvPut("cat", b"1")):
+        server.seed(command)
+    with going_on(environment, tmp_path, *server.option, "watch", *words):
+        wait_for(lambda: output in (tmp_path / "out").read_text(), output)

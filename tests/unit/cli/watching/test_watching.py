@@ -1,0 +1,203 @@
+"""What a watch and a template make of what the cluster says: without a cluster."""
+
+import re
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from coordd.errors import ConfigError, CoorddError
+from coordd.messages import query as q
+from coordd.messages.command import CheckDefinition, ServiceDefinition
+from coordd.messages.keyspace import KvEvent, KvPair
+from coordd_cli.documents import key_document
+from coordd_cli.files import replace_file
+from coordd_cli.watching.changes import ITEMS, QUERIES, Change, changes_of, difference, fingerprints, items_of
+from coordd_cli.watching.templates import ConsulTemplate, Template, _Functions
+
+
+def pair(key: str, value: bytes = b"1") -> q.KvPair:
+    return q.KvPair(key, value, 0, 1, 1, 0, 1)
+
+
+def instance(name: str, node: str, status: str = "passing", tags: tuple[str, ...] = ()) -> q.HealthEntry:
+    check = q.CheckInfo(node, CheckDefinition("alive", "Alive", status), "", (), 1, 1)
+    service = q.ServiceInfo(node, ServiceDefinition(name, name, tags, port=80), 1, 1)
+    return q.HealthEntry(q.NodeInfo(node, f"{node}.example", "", {}, {}, 1, 1), service, (check,))
+
+
+KNOWN = {
+    q.ServiceHealth("web"): q.Health((instance("web", "a", tags=("v1",)), instance("web", "b", "critical"))),
+    q.ListServices(): q.ServiceNames((("web", ("v1",)),)),
+    q.KvGet("color"): q.KvPairs((pair("color", b"red"),)),
+    q.KvGet("bytes"): q.KvPairs((pair("bytes", b"\xff"),)),
+    q.KvGet("none"): q.KvPairs(()),
+    q.KvList("app/"): q.KvPairs((pair("app/x"), pair("app/y", b"2"))),
+    q.KvList("none/"): q.KvPairs(()),
+    q.ListNodes(): q.Nodes((instance("web", "a").node,)),
+    q.NodeCatalog("a"): q.Catalog(()),
+}
+
+
+@pytest.fixture
+def render(tmp_path: Path):
+    def rendered(text: str, known=KNOWN):
+        path = tmp_path / "template.j2"
+        path.write_text(text)
+        return Template(path).render(known.get)
+
+    return rendered
+
+
+def test_a_difference_names_what_came_changed_and_went() -> None:
+    before = fingerprints({"a": {"n": 1}, "b": {"n": 1}, "c": {"n": 1}})
+    now = {"a": {"n": 1}, "b": {"n": 2}, "d": {"n": 1}}
+    assert difference(before, now) == [
+        Change("changed", "b", {"n": 2}),
+        Change("removed", "c"),
+        Change("added", "d", {"n": 1}),
+    ]
+    assert difference(fingerprints(now), now) == []
+
+
+def test_the_output_of_a_check_is_no_change() -> None:
+    def results(status: str, output: str) -> list[q.QueryResult]:
+        entry = instance("web", "a", status)
+        check = replace(entry.checks[0], check=replace(entry.checks[0].check, output=output))
+        entry = replace(entry, checks=(check,))
+        catalog = q.Catalog((q.CatalogEntry(entry.node, (entry.service,), (check,)),))
+        return [q.Health((entry,)), q.Checks((check,)), catalog]
+
+    for before, same, worse in zip(
+        results("passing", "up 5 s"), results("passing", "up 9 s"), results("critical", "up 9 s"), strict=True
+    ):
+        known = fingerprints(items_of(before))
+        assert difference(known, items_of(same)) == []
+        assert [one.change for one in difference(known, items_of(worse))] == ["changed"]
+
+
+@pytest.mark.parametrize(
+    ("kind", "name", "query"),
+    [
+        ("kv", "a", q.KvGet("a")),
+        ("kv", "a/*", q.KvList("a/")),
+        ("kv", "", q.KvList("")),
+        ("service", "web", q.ServiceHealth("web")),
+        ("service", "", q.ListServices()),
+        ("node", "a", q.NodeCatalog("a")),
+        ("node", "", q.ListNodes()),
+        ("check", "web", q.ListChecks(service="web")),
+        ("lock", "", q.ListLocks()),
+    ],
+)
+def test_what_can_be_watched(kind: str, name: str, query: q.Query) -> None:
+    assert QUERIES[kind](name) == query
+
+
+def test_two_instances_with_one_id_on_two_nodes_are_two_items() -> None:
+    assert set(items_of(KNOWN[q.ServiceHealth("web")])) == {"a/web", "b/web"}
+    assert {type(result) for result in KNOWN.values()} <= set(ITEMS)
+
+
+def test_a_template_has_services_keys_and_nodes(render) -> None:
+    text = (
+        '{% for one in service("web") %}{{ one.address }}:{{ one.port }} {% endfor %}'
+        '{{ service("web", status="any")|length }} {{ service("web", tag="v2")|length }} {{ services()[0].service }} '
+        '{{ key("color") }} {{ key("none", "blue") }} {% for one in keys("app/") %}{{ one.name }}={{ one.value }} {% endfor %}'
+        '{{ nodes()[0].node }} {{ node("a") }} {{ env("NOT_SET", "unset") }}'
+    )
+    done = render(text)
+    assert (done.text, done.fault, done.whole) == ("a.example:80 2 0 web red blue x=1 y=2 a None unset", "", True)
+    assert q.KvList("app/") in done.queries
+
+
+def test_changes_from_the_history_are_told_as_differences_are() -> None:
+    new, old = KvPair("a", b"1", 0, 7, 7, 0, 1), KvPair("a/b", b"2", 0, 5, 7, 0, 3)
+    gone = KvEvent(7, KvPair("c", b"", 0, 0, 7, 0, 0), deleted=True)
+    events = [KvEvent(7, new), KvEvent(7, old), gone]
+    for name in ("", "*"):
+        assert [(one.change, one.id) for one in changes_of(events, name)] == [
+            ("added", "a"),
+            ("changed", "a/b"),
+            ("removed", "c"),
+        ]
+    assert changes_of(events, "a") == [Change("added", "a", key_document(new))]
+
+
+def test_the_page_lists_what_a_template_can_call() -> None:
+    page = (Path(__file__).parents[4] / "docs" / "watches.md").read_text(encoding="utf-8")
+    _, _, table = page.partition("| In a template |")
+    assert set(re.findall(r"`(\w+)\(", table)) == set(_Functions(KNOWN.get).table())
+
+
+def test_until_all_is_here_a_template_only_says_what_it_needs(render) -> None:
+    done = render('{{ service("web")[0].address }}{{ key("color") }}', {})
+    assert not done.whole
+    assert done.queries == {q.ServiceHealth("web")}
+    done = render(
+        "{% for one in services() %}{{ key(one.service) }}{% endfor %}", {q.ListServices(): KNOWN[q.ListServices()]}
+    )
+    assert (done.whole, done.queries) == (False, {q.ListServices(), q.KvGet("web")})
+
+
+@pytest.mark.parametrize(
+    ("text", "reason"),
+    [
+        ('{{ key("none") }}', "there is no key 'none'"),
+        ('{{ key("bytes") }}', "the value of key 'bytes' is not text"),
+        ('{{ keys("none/", required=true) }}', "there are no keys that begin with 'none/'"),
+        (
+            '{{ service("web", status="passng") }}',
+            "'passng' is no state of a service: there are any, passing, warning, critical",
+        ),
+        ("{{ nothing }}", "'nothing' is undefined"),
+        ("{{ 1 / 0 }}", "division by zero"),
+    ],
+)
+def test_why_a_template_has_no_text(render, text: str, reason: str) -> None:
+    done = render(text)
+    assert done.whole
+    assert done.fault.endswith(f"template.j2 can't be rendered: {reason}")
+
+
+def test_a_wrong_template_is_named_with_its_line(tmp_path: Path, render) -> None:
+    with pytest.raises(ConfigError, match=r"template\.j2, line 2: "):
+        render("fine\n{% for %}")
+    (tmp_path / "old.ctmpl").write_text("{{ range services }}")
+    with pytest.raises(ConfigError, match="--consul reads those of consul-template"):
+        Template(tmp_path / "old.ctmpl")
+    with pytest.raises(ConfigError, match="there is no template"):
+        Template(tmp_path / "missing.j2")
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be"])
+def test_a_template_is_read_however_it_was_saved(tmp_path: Path, encoding: str) -> None:
+    """Also one that it includes, and a file that is put into it."""
+    jinja, consul, part = (tmp_path / name for name in ("in.j2", "in.ctmpl", "part"))
+    part.write_bytes("ü\r\n".encode(encoding))
+    jinja.write_bytes('{% include "part" %}{{ key("color") }}é'.encode(encoding))
+    consul.write_bytes('{{ key "color" }}é'.encode(encoding))
+    assert Template(jinja).render(KNOWN.get).text == "ü\nredé"
+    assert ConsulTemplate(consul, str).render(KNOWN.get).text == "redé"
+    if encoding in ("utf-8-sig", "utf-16"):  # nothing else tells these from other bytes
+        consul.write_text(f'{{{{ file "{part}" }}}}')
+        assert ConsulTemplate(consul, str).render(KNOWN.get).text == "ü\n"
+
+
+def test_a_template_in_a_code_page_is_refused_with_its_line(tmp_path: Path) -> None:
+    for name, read in (("in.j2", Template), ("in.ctmpl", lambda path: ConsulTemplate(path, str))):
+        (tmp_path / name).write_bytes(b"a\n\xe9")
+        with pytest.raises(ConfigError, match=r"line 2 has the byte 0xe9; save the file as UTF-8"):
+            read(tmp_path / name)
+
+
+def test_a_replaced_file_keeps_its_mode_and_its_link(tmp_path: Path) -> None:
+    real, link = tmp_path / "real.conf", tmp_path / "link.conf"
+    real.write_text("old")
+    real.chmod(0o640)
+    link.symlink_to(real)
+    replace_file(link, b"new")
+    assert (real.read_text(), real.stat().st_mode & 0o777, link.is_symlink()) == ("new", 0o640, True)
+    with pytest.raises(CoorddError, match=r"missing/x can't be written: No such file"):
+        replace_file(tmp_path / "missing" / "x", b"")
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["link.conf", "real.conf"]

@@ -1,0 +1,336 @@
+"""The asyncio client against scripted servers over real sockets, on asyncio's loop and on uvloop."""
+
+import asyncio
+import contextlib
+import subprocess
+import sys
+from collections.abc import Awaitable, Callable, Mapping
+
+import msgspec
+import pytest
+import uvloop
+
+from coordd.client import aio
+from coordd.client.aio import AsyncClient
+from coordd.client.request_types import Ask, read, relay
+from coordd.errors import (
+    CoorddError,
+    DeniedError,
+    InvalidError,
+    NoLeaderError,
+    NotFoundError,
+    TimedOutError,
+    TransportError,
+)
+from coordd.messages.client import (
+    Error,
+    Keepalive,
+    Ok,
+    Read,
+    ReadResult,
+    ReplyBody,
+    Request,
+    Subscribe,
+    View,
+    Write,
+    Written,
+)
+from coordd.messages.command import Done, KvPut, encode
+from coordd.messages.query import KvGet, KvPairs
+from tests.support.garbage import no_collector
+from tests.unit.client.fake_server import Machine, fake_server, listing
+from tests.unit.client.support import until
+
+DEADLINE_SECONDS = 240.0
+"""On a busy machine a second of work may take more than one minute."""
+
+
+def run(work: Callable[[], Awaitable[None]], uv: bool) -> None:
+    async def main() -> None:
+        await work()
+
+    with asyncio.Runner(loop_factory=uvloop.new_event_loop if uv else None) as runner:
+        runner.run(asyncio.wait_for(main(), DEADLINE_SECONDS))
+
+
+both_loops = pytest.mark.parametrize("uv", [False, True])
+
+
+@both_loops
+def test_many_writes_at_a_time(uv: bool) -> None:
+    machine = Machine()
+
+    async def work() -> None:
+        async with AsyncClient([server.target]) as client:
+            results = await asyncio.gather(*(client.kv_put(str(n), b"v") for n in range(2000)))
+            assert len({each.index for each in results}) == 2000
+            assert client.connected == {server.address}
+
+    with fake_server(machine.write) as server:
+        run(work, uv)
+    assert len(machine.applied) == 2000
+
+
+@both_loops
+def test_one_client_serves_one_loop_after_the_other(uv: bool) -> None:
+    machine = Machine()
+
+    def answer(request: Request) -> ReplyBody | None:
+        if isinstance(request.body, Subscribe):
+            return View(request.body.subscription, 1, 0, KvPairs(()))
+        return machine.write(request) if isinstance(request.body, Write) else None
+
+    with fake_server(answer) as server:
+        client = AsyncClient([server.target])
+
+        async def work() -> None:
+            assert (await client.kv_put("a", b"v")).ok
+            assert (await anext(client.subscribe(KvGet("a")))).index == 1  # neither is ended
+            client.send(Read(KvGet("a")), token="", timeout=60)
+            await asyncio.sleep(0)
+
+        for _ in range(3):
+            run(work, uv)
+        client.close()
+        with pytest.raises(TransportError, match="closed"):
+            run(work, uv)
+    assert len(machine.applied) == 3
+
+
+def test_two_loops_at_a_time_need_two_clients() -> None:
+    with fake_server(Machine().write) as server, asyncio.Runner() as other:
+        client = AsyncClient([server.target])
+        other.run(client.kv_put("a", b"v"))
+        with pytest.raises(TransportError, match="another event loop"):
+            asyncio.run(client.kv_put("a", b"v"))
+        assert other.run(client.kv_put("a", b"v")).ok
+        client.close()
+
+
+@both_loops
+def test_bursts_and_pauses_lose_no_wake_up(uv: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An edge swallowed by a send would leave an answer unread, until the request is made again: here it never is."""
+    monkeypatch.setattr(aio, "PATIENCE_SECONDS", 2 * DEADLINE_SECONDS)
+    sizes = [1, 2, 1, 50, 1, 300] * 10
+
+    async def work() -> None:
+        async with AsyncClient([server.target], timeout=DEADLINE_SECONDS) as client:
+            for size in sizes:
+                await asyncio.gather(*(client.kv_get(str(n)) for n in range(size)))
+                await asyncio.sleep(0)
+
+    with fake_server(lambda request: ReadResult(1, KvPairs(()))) as server:
+        run(work, uv)
+        assert len(server.seen) == sum(sizes)
+
+
+@both_loops
+def test_views_as_an_iterator(uv: bool) -> None:
+    async def work() -> None:
+        async with AsyncClient([server.target]) as client:
+            async with contextlib.aclosing(client.subscribe(KvGet("k"))) as views:
+                got = [(await anext(views)).index for _ in range(3)]
+            assert got == [1, 2, 3]
+            server.answer = lambda request: Error("denied", "no")
+            with pytest.raises(DeniedError):
+                async for _ in client.subscribe(KvGet("k")):
+                    pass
+
+    def answer(request: Request) -> list[ReplyBody]:
+        if isinstance(request.body, Subscribe):
+            number = request.body.subscription
+            return [View(number, index, index - 1, KvPairs(())) for index in (1, 2, 3)]
+        return []
+
+    with fake_server(answer) as server:
+        run(work, uv)
+
+
+def test_deadlines_cancellation_and_closing() -> None:
+    async def work() -> None:
+        client = AsyncClient([server.target], timeout=0.3)
+        with pytest.raises(TimedOutError):
+            await client.kv_get("k")
+        cancelled = asyncio.get_running_loop().create_task(client.read(KvGet("k"), timeout=60))
+        closed = asyncio.get_running_loop().create_task(client.read(KvGet("k"), timeout=60))
+        await asyncio.sleep(0)
+        cancelled.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await cancelled
+        client.close()
+        with pytest.raises(TransportError, match="closed"):
+            await closed
+        with pytest.raises(TransportError, match="closed"):
+            await client.kv_get("k")
+
+    with fake_server(lambda request: None) as server:
+        run(work, False)
+
+
+def test_an_ask_that_fails_over_its_reply_ends_alone() -> None:
+    def fail(reply: ReplyBody) -> None:
+        raise ValueError("planted")
+
+    async def work() -> None:
+        async with AsyncClient([server.target]) as client:
+            with pytest.raises(ValueError, match="planted"):
+                await client.ask(Ask(Read(KvGet("k")), fail))
+            assert await client.kv_get("k") is None
+
+    with fake_server(lambda request: ReadResult(1, KvPairs(()))) as server:
+        run(work, False)
+
+
+def test_a_request_without_a_task() -> None:
+    async def work() -> None:
+        client = AsyncClient([server.target], token="own")
+        body = Write(msgspec.Raw(encode(KvPut("k", b""))))
+        assert await client.send(body, token="other", timeout=60) == Written(Done(7))
+        waiting = client.send(Read(KvGet("k")), token="", timeout=60)
+        client.close()
+        with pytest.raises(TransportError, match="closed"):
+            await waiting
+
+    with fake_server(lambda request: Written(Done(7)) if isinstance(request.body, Write) else None) as server:
+        run(work, False)
+
+
+def test_a_function_that_fails_keeps_no_other_from_its_reply() -> None:
+    async def work() -> None:
+        failed: list[object] = []
+        asyncio.get_running_loop().set_exception_handler(lambda _, context: failed.append(context["exception"]))
+        replies: list[ReplyBody | CoorddError] = []
+        async with AsyncClient([server.target]) as client:
+            for then in (lambda _: 1 / 0, replies.append):
+                client.post(Read(KvGet("k")), then, token="", timeout=60)
+            await client.send(Read(KvGet("k")), token="", timeout=60)
+            client.post(Read(KvGet("k")), replies.append, token="", timeout=60)
+        assert [type(one) for one in failed] == [ZeroDivisionError]
+        assert [type(one) for one in replies] == [ReadResult, TransportError]
+
+    with fake_server(lambda request: ReadResult(1, KvPairs(()))) as server:
+        run(work, uv=False)
+
+
+def test_closing_ends_subscriptions() -> None:
+    async def work() -> None:
+        client = AsyncClient([server.target])
+        waiting = asyncio.ensure_future(anext(client.subscribe(KvGet("k"))))
+        await until(lambda: bool(server.seen))
+        client.close()
+        with pytest.raises(TransportError, match="closed"):
+            await waiting
+
+    with fake_server(lambda request: None) as server:
+        run(work, False)
+
+
+def test_who_shows_views_to_others_can_ask_whether_they_are_current() -> None:
+    answers: list[ReplyBody] = [Ok(), Error("not-found", "none lives here")]
+
+    async def work() -> None:
+        async with AsyncClient([server.target]) as client:
+            with pytest.raises(NoLeaderError):
+                await client.keepalive(60)
+            await until(lambda: bool(client.connected))
+            await client.keepalive(60)
+            with pytest.raises(NotFoundError):
+                await client.keepalive(60)
+
+    with fake_server(lambda request: answers.pop(0)) as server:
+        run(work, False)
+        assert {request.body for request in server.seen} == {Keepalive()}
+
+
+def test_a_blocking_read_may_take_its_time() -> None:
+    """It is not asked again while it rightly waits."""
+
+    async def work() -> None:
+        async with AsyncClient([server.target], timeout=60) as client:
+            blocked = asyncio.get_running_loop().create_task(client.read(KvGet("k"), index=7, wait=30))
+            await until(lambda: bool(server.seen))
+            await asyncio.sleep(1.3)
+            assert not blocked.done()
+            server.push(server.seen[0].id, ReadResult(8, KvPairs(())))
+            assert (await blocked).index == 8
+            assert len(server.seen) == 1
+            assert 30_000 < server.seen[0].budget_ms <= 90_000
+
+    with fake_server(lambda request: None) as server:
+        run(work, False)
+
+
+def test_a_call_that_failed_leaves_nothing_to_the_garbage_collector() -> None:
+    async def work() -> None:
+        async with AsyncClient([server.target]) as client:
+            with no_collector(DeniedError) as left:
+                with contextlib.suppress(DeniedError):
+                    await client.kv_get("k")
+                await until(lambda: not left())
+
+    with fake_server(lambda request: Error("denied", "no")) as server:
+        run(work, False)
+
+
+def test_known_servers_are_told() -> None:
+    told: list[Mapping[str, str]] = []
+
+    async def work() -> None:
+        async with AsyncClient([server.target], on_servers=told.append) as client:
+            await client.kv_get("k")
+            await until(lambda: bool(told) and len(told[-1]) == 2)
+
+    with fake_server(lambda request: ReadResult(1, KvPairs(()))) as server, fake_server(lambda request: None) as other:
+        server.list = listing(server, other)
+        run(work, False)
+    assert told[-1] == {server.address: server.pair.public, other.address: other.pair.public}
+
+
+def test_passing_on_uses_the_callers_token_and_what_is_left_of_its_time() -> None:
+    import msgspec
+
+    async def work() -> None:
+        async with AsyncClient([server.target], token="own") as client:
+            body = Write(msgspec.Raw(encode(KvPut("k", b"v"))), 5, 6, 4)
+            await client.ask(relay(body, "theirs", 40.0))
+            await client.ask(read(KvGet("k")))
+
+    machine = Machine()
+    with fake_server(lambda r: ReadResult(1, KvPairs(())) if isinstance(r.body, Read) else machine.write(r)) as server:
+        run(work, False)
+        passed, *_, own = server.seen  # either is asked for again if the answer takes a second
+        assert (passed.token, own.token) == ("theirs", "own")
+        assert 0 < passed.budget_ms <= 40_000
+        assert isinstance(passed.body, Write)
+        assert (passed.body.client, passed.body.number, passed.body.lowest) == (5, 6, 4)
+
+
+def test_what_no_server_can_read_is_not_followed() -> None:
+    async def work() -> None:
+        with fake_server(lambda request: Ok()) as server:
+            async with AsyncClient([server.target]) as client:
+                with pytest.raises(InvalidError):
+                    await anext(client.subscribe("k"))  # type: ignore[arg-type]
+
+    run(work, uv=False)
+
+
+FORGETFUL = """
+import asyncio, gc
+from contextlib import suppress
+from coordd.client import AsyncClient
+from coordd.errors import CoorddError
+
+async def ask():
+    with suppress(CoorddError):
+        await AsyncClient(agent="/nobody", timeout=0.1).kv_get("k")
+
+for _ in range(3):
+    asyncio.run(ask())
+    gc.collect()
+"""
+
+
+def test_the_garbage_collector_does_not_wait_for_a_client_that_was_never_closed() -> None:
+    """A process of its own: that wait would hold up every thread."""
+    subprocess.run([sys.executable, "-c", FORGETFUL], check=True, timeout=60)

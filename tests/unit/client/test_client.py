@@ -1,0 +1,598 @@
+"""The blocking client against scripted servers over real sockets."""
+
+import _thread
+import concurrent.futures
+import contextlib
+import math
+import os
+import signal
+import sys
+import threading
+from collections.abc import Callable
+from pathlib import Path
+from types import FrameType
+from typing import Any
+
+import pytest
+
+from coordd.client import Ask, AsyncClient, Client, core, request_types, settings
+from coordd.client.http_client import HttpClient
+from coordd.errors import (
+    BusyError,
+    ConfigError,
+    CoorddError,
+    DeniedError,
+    InvalidError,
+    NoLeaderError,
+    OutcomeUnknownError,
+    TimedOutError,
+    TransportError,
+)
+from coordd.messages.client import (
+    Credit,
+    Error,
+    InfoRequest,
+    Read,
+    ReadResult,
+    ReplyBody,
+    Request,
+    ServerInfo,
+    Servers,
+    Subscribe,
+    TransferRequest,
+    Unsubscribe,
+    View,
+    Write,
+)
+from coordd.messages.codec import MAX_COMMAND_BYTES
+from coordd.messages.command import CheckDefinition, CheckStatus, KvPut, ServiceDefinition
+from coordd.messages.query import CheckInfo, Health, HealthEntry, KvGet, KvPair, KvPairs, NodeInfo, ServiceInfo
+from coordd.transport.clients import ClientSocket, close_context, open_context
+from coordd.transport.security import generate
+from coordd.types import ServerId
+from tests.support.garbage import no_collector
+from tests.unit.client.fake_server import FakeServer, Machine, command_of, fake_server, listing
+from tests.unit.transport.support import wait_until
+
+PAIR = KvPair("k", b"v", 0, 5, 7, 0, 1)
+
+
+@pytest.mark.parametrize("library", ["gevent", "eventlet"])
+def test_without_threads_there_is_an_error_that_says_so(library: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """As if its `monkey.patch_all()` had been called: a client would wait for ever for its own thread."""
+
+    def start_new_thread() -> None: ...
+
+    start_new_thread.__module__ = f"{library}.thread"
+    monkeypatch.setattr(_thread, "start_new_thread", start_new_thread)
+    with pytest.raises(ConfigError, match=rf"{library} has replaced the threads.*thread=False"):
+        Client.from_environment({"COORD_AGENT": "ipc:///none"})
+
+
+def silent(request: Request) -> None:
+    return None
+
+
+def connected(server: FakeServer) -> None:
+    """Wait until the client has reached the server: a short deadline then tells of the answer alone."""
+    wait_until(lambda: server.list_requests > 0)
+
+
+def pair_reader(request: Request) -> ReplyBody:
+    return ReadResult(7, KvPairs((PAIR,)))
+
+
+def test_a_read_and_a_write() -> None:
+    machine = Machine()
+
+    def answer(request: Request) -> ReplyBody:
+        return pair_reader(request) if isinstance(request.body, Read) else machine.write(request)
+
+    with fake_server(answer) as server, Client([server.target], token="secret") as client:
+        assert client.kv_get("k") == PAIR
+        assert client.kv_put("k", b"w").index == machine.index
+        assert machine.applied == [KvPut("k", b"w")]
+        assert {request.token for request in server.seen} == {"secret"}
+
+
+def test_text_is_stored_as_utf_8() -> None:
+    machine = Machine()
+    with fake_server(machine.write) as server, Client([server.target]) as client:
+        client.kv_put("k", "größer")
+        assert machine.applied == [KvPut("k", "größer".encode())]
+
+
+def instance(id_: str, *statuses: CheckStatus, address: str = "") -> HealthEntry:
+    node = NodeInfo("h1", "10.0.0.1", "", {}, {}, 1, 1)
+    service = ServiceInfo("h1", ServiceDefinition(id_, "web", address=address, port=80), 1, 1)
+    checks = (CheckInfo("h1", CheckDefinition(status, "", status), "web", (), 1, 1) for status in statuses)
+    return HealthEntry(node, service, tuple(checks))
+
+
+def test_instances_that_can_be_used_come_with_their_address() -> None:
+    found = Health((instance("a", address="10.0.0.9"), instance("b", "passing", "warning"), instance("c", "critical")))
+    with fake_server(lambda request: ReadResult(7, found)) as server, Client([server.target]) as client:
+        instances = client.instances("web")
+    assert [(one.address, one.port, one.status) for one in instances] == [
+        ("10.0.0.9", 80, "passing"),
+        ("10.0.0.1", 80, "warning"),
+    ]
+
+
+def test_many_threads_share_one_client_and_one_registration() -> None:
+    machine = Machine()
+    with fake_server(machine.write) as server, Client([server.target]) as client:
+        threads = [
+            threading.Thread(target=lambda n=n: [client.kv_put(f"{n}/{i}", b"") for i in range(20)]) for n in range(16)
+        ]
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join()
+        assert len(machine.applied) == len(set(map(str, machine.applied))) == 320
+        assert len({request.body.client for request in server.seen if isinstance(command_of(request), KvPut)}) == 1
+
+
+def test_a_write_is_sent_again_under_its_number_when_the_server_dies() -> None:
+    machine = Machine()
+    servers: list[FakeServer] = []
+
+    def takes_and_dies(request: Request) -> ReplyBody | None:
+        reply = machine.write(request)
+        if isinstance(command_of(request), KvPut):
+            threading.Thread(target=servers[0].stop).start()
+            return None
+        return reply
+
+    with (
+        fake_server(takes_and_dies) as first,
+        fake_server(lambda request: Error("not-leader", "", first.address)) as other,
+    ):
+        servers.append(first)
+        with Client([first.target, other.target]) as client:
+            future = threading.Thread(target=lambda: results.append(client.kv_put("k", b"v")))
+            results: list[object] = []
+            future.start()
+            wait_until(lambda: bool(machine.applied))
+            other.answer = machine.write
+            future.join()
+        assert len(machine.applied) == 1
+        assert len(results) == 1
+
+
+def test_a_one_shot_is_not_sent_again() -> None:
+    with fake_server(silent) as server, Client([server.target], timeout=1.5) as client:
+        connected(server)
+        with pytest.raises(OutcomeUnknownError):
+            client.write(KvPut("k", b"v"), numbered=False)
+        with pytest.raises(OutcomeUnknownError):
+            client.request(TransferRequest())
+        wait_until(lambda: len(server.seen) >= 2)
+        assert [type(request.body) for request in server.seen] == [Write, TransferRequest]
+
+
+def test_deadlines_without_a_server_and_without_a_leader() -> None:
+    with Client([("127.0.0.1:1", generate().public)], timeout=0.3) as client:
+        with pytest.raises(TimedOutError, match=r"127\.0\.0\.1:1$"):  # and no word of keys
+            client.kv_get("k")
+        with pytest.raises(TimedOutError):
+            client.kv_put("k", b"")
+    with fake_server(lambda request: Error("no-leader", "")) as server, Client([server.target], timeout=1) as client:
+
+        def told(ask: Callable[[], object]) -> bool:
+            """Not before the server has answered in time."""
+            with pytest.raises((NoLeaderError, TimedOutError)) as error:
+                ask()
+            return error.type is NoLeaderError
+
+        wait_until(lambda: told(lambda: client.kv_get("k")))
+        wait_until(lambda: told(lambda: client.kv_put("k", b"")))
+
+
+def test_an_error_comes_through_as_its_class() -> None:
+    with fake_server(lambda request: Error("denied", "no")) as server, Client([server.target]) as client:
+        with pytest.raises(DeniedError, match="no"):
+            client.kv_get("k")
+        with pytest.raises(DeniedError, match="no"):
+            client.kv_put("k", b"")
+        with pytest.raises(InvalidError, match="bytes"):
+            client.kv_put("k", b"x" * (MAX_COMMAND_BYTES + 1))
+
+
+def test_a_new_server_on_the_list_is_trusted_and_used() -> None:
+    with fake_server(pair_reader) as later, fake_server(pair_reader) as first:
+        first.list = listing(first, later)
+        first.answer = lambda request: Error("not-leader", "", later.address)
+        with Client([first.target]) as client:
+            assert client.kv_get("k") == PAIR
+            assert later.seen
+
+
+def test_an_unusable_server_on_the_list_does_not_keep_us_from_the_others() -> None:
+    with fake_server(pair_reader) as server:
+        rows = (
+            ServerInfo(ServerId("bad#1"), "", "a-name:8311", server.pair.public, True, False),
+            ServerInfo(ServerId("worse#1"), "", "127.0.0.1:1", "no key", True, False),
+            *listing(server).servers,
+        )
+        server.list = Servers("c1", "test", rows, 1)
+        with Client([server.target]) as client:
+            assert len(client.servers().servers) == 3
+            for _ in range(3):
+                assert client.kv_get("k") == PAIR
+
+
+def test_a_server_with_another_key_than_the_pinned_one_is_not_used() -> None:
+    with fake_server(pair_reader) as server, Client([(server.address, generate().public)], timeout=1) as client:
+
+        def told(ask: Callable[[], object]) -> bool:
+            """Not before the server has refused the handshake."""
+            with pytest.raises(TimedOutError) as error:
+                ask()
+            return "failed: does it have the public key that was given for it?" in str(error.value)
+
+        wait_until(lambda: told(lambda: client.kv_get("k")))
+        assert told(lambda: client.request(InfoRequest(), server=server.address))
+        assert not server.connections
+
+
+def test_a_client_finds_a_server_that_comes_back() -> None:
+    with fake_server(pair_reader) as server:
+        address, pair = server.address, server.pair
+        with Client([server.target]) as client:
+            assert client.kv_get("k") == PAIR
+            server.stop()
+            with pytest.raises(TimedOutError):
+                client.ask(request_types.read(KvGet("k"), timeout=0.2))
+            with fake_server(pair_reader, address, pair):
+                assert client.kv_get("k") == PAIR
+
+
+def test_a_subscription_survives_its_server_and_ends_when_told(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(core, "_KEEPALIVE_SECONDS", 3600.0)  # a server that answers too late would be left
+    indexes = iter((7, 21, 22))
+
+    def answer(request: Request) -> ReplyBody | None:
+        match request.body:
+            case Subscribe(subscription=number):
+                return View(number, next(indexes), 0, KvPairs((PAIR,)))
+            case _:
+                return None
+
+    got: list[View | CoorddError] = []
+    with fake_server(answer) as server:
+        address, pair = server.address, server.pair
+        with Client([server.target]) as client:
+            subscribed = client.subscribe(KvGet("k"), got.append)
+            wait_until(lambda: len(got) == 1)
+            request = server.seen[0].id
+            for index in range(8, 20):
+                server.push(request, View(1, index, index - 1, KvPairs(())))
+            wait_until(lambda: len(got) == 13)
+            wait_until(lambda: sum(r.body.credit for r in server.seen if isinstance(r.body, Credit)) >= 8)
+            # One is missing between 19 and 21.
+            server.push(request, View(1, 21, 20, KvPairs(())))
+            wait_until(lambda: len(got) == 14)
+            assert isinstance(got[-1], View)
+            assert got[-1].previous == 0
+            server.stop()
+            with fake_server(answer, address, pair) as again:
+                wait_until(lambda: len(got) == 15)
+                subscribed.end()
+                wait_until(lambda: any(isinstance(request.body, Unsubscribe) for request in again.seen))
+
+
+def test_a_callback_that_fails_does_not_end_the_views(caplog: pytest.LogCaptureFixture) -> None:
+    calls: list[object] = []
+
+    def fail(view: object) -> None:
+        calls.append(view)
+        raise ValueError("planted")
+
+    with (
+        fake_server(lambda r: [View(1, 7, 0, KvPairs(())), View(1, 8, 7, KvPairs(()))]) as server,
+        Client([server.target]) as client,
+    ):
+        client.subscribe(KvGet("k"), fail)
+        wait_until(lambda: len(calls) == 2)
+    assert "planted" in caplog.text
+
+
+def test_closing_ends_what_is_under_way() -> None:
+    with fake_server(silent) as server:
+        client = Client([server.target], timeout=60)
+        future = client.start(request_types.read(KvGet("k")))
+        wait_until(lambda: bool(server.seen))
+        client.close()
+        client.close()
+        with pytest.raises(TransportError, match="closed"):
+            future.result(60)
+        with pytest.raises(TransportError, match="closed"):
+            client.kv_get("k")
+
+
+def test_closing_tells_subscribers() -> None:
+    got: list[View | CoorddError] = []
+    with fake_server(silent) as server, Client([server.target]) as client:
+        subscribed = client.subscribe(KvGet("k"), got.append)
+        client.subscribe(KvGet("k"), got.append).end()
+        wait_until(lambda: bool(server.seen))
+        client.close()
+        assert [str(each) for each in got] == ["this client was closed"]
+        subscribed.end()
+
+
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
+def test_a_client_that_fails_tells_everybody(monkeypatch: pytest.MonkeyPatch) -> None:
+    got: list[View | CoorddError] = []
+    with fake_server(pair_reader) as server, Client([server.target], timeout=60) as client:
+        turn = client._links.turn
+
+        def fail(now: float, woken: Any) -> bool:
+            more = turn(now, woken)
+            if client._core._completed:
+                raise ValueError("planted")
+            return more
+
+        client.subscribe(KvGet("k"), got.append)
+        monkeypatch.setattr(client._links, "turn", fail)
+        answered = client.start(request_types.kv_get("k", "default"))
+        wait_until(lambda: bool(got))
+        assert "planted" in str(got)
+        assert answered.result(60) == PAIR, "its answer was here"
+        client._thread.join()  # or the next test hears of its end
+
+
+def hold_up(client: Client) -> threading.Event:
+    """Nothing that is asked from now on begins before the event is set."""
+    event = threading.Event()
+
+    def wait(now: float) -> None:
+        event.wait(60)
+
+    client._hand_over(wait)
+    return event
+
+
+def test_who_gives_up_a_call_that_is_refused_harms_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
+    with fake_server(pair_reader) as server, Client([server.target]) as client:
+        go_on = hold_up(client)
+        monkeypatch.setattr(core, "MAX_CALLS", 0)
+        given_up, refused = client.start(request_types.read(KvGet("k"))), client.start(request_types.read(KvGet("k")))
+        assert given_up.cancel()
+        go_on.set()
+        with pytest.raises(BusyError):
+            refused.result(60)
+        monkeypatch.undo()
+        assert client.kv_get("k") == PAIR
+
+
+def ends(future: "concurrent.futures.Future[Any]") -> bool:
+    """For those who wait for several: they need not only its end, but to be told of it."""
+    return future in concurrent.futures.wait([future], timeout=60).done
+
+
+@pytest.mark.parametrize("begun", [True, False])
+def test_a_call_that_was_given_up_has_ended_for_those_who_wait_for_it(begun: bool) -> None:
+    with fake_server(silent) as server, Client([server.target], timeout=60) as client:
+        go_on = hold_up(client)
+        if begun:
+            go_on.set()
+        future = client.start(request_types.read(KvGet("k")))
+        if begun:
+            wait_until(lambda: bool(server.seen))
+        assert future.cancel()
+        go_on.set()
+        assert ends(future)
+
+
+def test_a_call_may_be_given_up_while_its_answer_is_here(monkeypatch: pytest.MonkeyPatch) -> None:
+    with fake_server(pair_reader) as server, Client([server.target], timeout=60) as client:
+        deliver = client._deliver
+        started: list[concurrent.futures.Future[Any]] = []
+
+        def late() -> None:
+            if client._core._completed:
+                started.pop().cancel()
+                monkeypatch.undo()
+            deliver()
+
+        monkeypatch.setattr(client, "_deliver", late)
+        go_on = hold_up(client)
+        future = client.start(request_types.read(KvGet("k")))
+        started.append(future)
+        go_on.set()
+        assert ends(future)
+        assert future.cancelled()
+        assert client.kv_get("k") == PAIR
+
+
+def test_an_ask_that_fails_over_its_reply_ends_alone() -> None:
+    def fail(reply: ReplyBody) -> None:
+        raise ValueError("planted")
+
+    with fake_server(pair_reader) as server, Client([server.target]) as client:
+        with pytest.raises(ValueError, match="planted"):
+            client.start(Ask(Read(KvGet("k")), fail)).result(60)
+        assert client.kv_get("k") == PAIR
+
+
+@pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")
+def test_a_client_from_before_a_fork_says_so() -> None:
+    """Its thread is not in the new process: nobody there would look at the deadline either."""
+    with fake_server(pair_reader) as server, Client([server.target], timeout=30) as client:
+        child = os.fork()
+        if not child:
+            signal.alarm(60)  # ends the child, should it wait for ever
+            try:
+                client.kv_get("k")
+            except TransportError as error:
+                os._exit(0 if "fork" in str(error) else 1)
+            finally:
+                os._exit(2)
+        assert os.waitpid(child, 0)[1] == 0
+        assert client.kv_get("k") == PAIR
+
+
+def test_an_agents_path(tmp_path: Path) -> None:
+    context = open_context()
+    socket = ClientSocket.on_path(context, tmp_path / "agent.sock")
+    environ = {"COORD_AGENT": socket.address, "COORD_TOKEN": "t"}
+    with Client.from_environment(environ) as client:
+        client.start(request_types.kv_get("k", "default"))
+        wait_until(lambda: bool(socket.receive(10, 10_000)))
+    socket.close()
+    close_context(context)
+
+
+@pytest.mark.parametrize(
+    ("environ", "text"),
+    [
+        ({}, "no server is known"),
+        ({"COORD_AGENT": "tcp://x"}, "ipc:///path"),
+        ({"COORD_SERVERS": "127.0.0.1:1"}, "COORD_SERVERS"),
+        ({"COORD_SERVERS": "127.0.0.1:1@short"}, "not a CURVE key"),
+        ({"COORD_SERVERS": "127.0.0.1=" + "a" * 40}, "host:port"),
+    ],
+)
+def test_wrong_settings_are_named(environ: dict[str, str], text: str) -> None:
+    with pytest.raises(ConfigError, match=text):
+        Client.from_environment(environ)
+
+
+@pytest.mark.parametrize("servers", [("127.0.0.1:1", "a" * 40), [("127.0.0.1:1",)], "127.0.0.1:1", [None]])
+def test_wrong_servers_are_named(servers: Any) -> None:
+    with pytest.raises(ConfigError, match="host:port@KEY"):
+        Client(servers)
+
+
+def test_what_no_server_can_read_is_refused_at_once() -> None:
+    with fake_server(pair_reader) as server, Client(f"{server.address}@{server.pair.public}") as client:
+        wrong: list[Callable[[], object]] = [
+            lambda: client.kv_get(5),  # type: ignore[arg-type]
+            lambda: client.kv_get("k", consistency="strong"),  # type: ignore[arg-type]
+            lambda: client.kv_list(None),  # type: ignore[arg-type]
+            lambda: client.kv_keys(b"k"),  # type: ignore[arg-type]
+            lambda: client.kv_put("k", 5),  # type: ignore[arg-type]
+            lambda: client.read("k"),  # type: ignore[arg-type]
+            lambda: client.subscribe("k", print),  # type: ignore[arg-type]
+        ]
+        for ask in wrong:
+            with pytest.raises(InvalidError):
+                ask()
+        assert client.kv_get("k") == PAIR
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_a_token_from_a_file(tmp_path: Path, encoding: str) -> None:
+    """As editors save it."""
+    (tmp_path / "token").write_text("secret\n", encoding=encoding)
+    environ = {"COORD_AGENT": "/agent.sock", "COORD_TOKEN_FILE": f"{tmp_path}/token"}
+    assert settings.from_environment(environ) == ([], "/agent.sock", "secret")
+    assert settings.from_environment({**environ, "COORD_TOKEN": "other"})[2] == "other"
+    assert settings.seeds((), "/agent.sock") == {"ipc:///agent.sock": ""}
+    (tmp_path / "token").write_text("accessor  a\nsecret    s\n")  # as `coordctl acl token create` prints it
+    assert settings.from_environment(environ)[2] == "s"
+    with pytest.raises(ConfigError, match="COORD_TOKEN_FILE: /none can't be read: No such file"):
+        settings.from_environment({"COORD_TOKEN_FILE": "/none"})
+
+
+def test_servers_from_the_environment() -> None:
+    with fake_server(pair_reader) as server:
+        environ = {"COORD_SERVERS": f"{server.address}@{server.pair.public}, 127.0.0.1:1@{generate().public}"}
+        environ["COORD_AGENT"] = "/not/asked"  # as in coordctl, servers count first
+        with Client.from_environment(environ) as client:
+            assert client.kv_get("k") == PAIR
+
+
+def test_a_call_that_failed_leaves_nothing_to_the_garbage_collector() -> None:
+    with (
+        fake_server(lambda request: Error("denied", "no")) as server,
+        Client([server.target]) as client,
+        no_collector(DeniedError) as left,
+    ):
+        with contextlib.suppress(DeniedError):
+            client.kv_get("k")
+        wait_until(lambda: not left())  # the client's thread had it too
+
+
+def test_whoever_closes_a_client_wakes_its_thread_before_that_can_end(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The thread closes what it is woken by, under the lock; a write to it afterwards would fail, or meet another file."""
+    with fake_server(silent) as server:
+        client = Client([server.target])
+        genuine, held = client._wakeup.wake, list[bool]()
+
+        def wake() -> None:
+            held.append(client._lock.locked())
+            genuine()
+
+        monkeypatch.setattr(client._wakeup, "wake", wake)
+        client.close()
+    assert held == [True]
+
+
+def test_closing_between_two_turns_of_the_thread_ends_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The thread has looked whether it must end, and then clears the wake-up of `close`: another sleep might have no end."""
+    looked, closing, slept = threading.Event(), threading.Event(), list[float | None]()
+    with fake_server(silent) as server:
+        client = Client([server.target])
+        clear = client._wakeup.clear
+
+        def clear_late() -> None:
+            looked.set()
+            closing.wait(60)
+            clear()
+
+        def sleep(seconds: float | None) -> list[Any]:
+            slept.append(seconds)
+            return []
+
+        monkeypatch.setattr(client._wakeup, "clear", clear_late)
+        client._wakeup.wake()
+        assert looked.wait(60)
+        monkeypatch.setattr(client._poller, "poll", sleep)
+        closer = threading.Thread(target=client.close)
+        closer.start()
+        wait_until(lambda: client._closing and not client._lock.locked())
+        closing.set()
+        closer.join()
+    assert slept == []
+
+
+def test_a_signal_at_any_moment_leaves_the_client_working() -> None:
+    """Its handler may raise an exception between any two steps of Python's own locks, which then stay locked."""
+
+    class SignalError(Exception): ...
+
+    def handle(frame: FrameType, event: str, argument: object) -> Any:
+        if frame.f_code is threading.Condition.__enter__.__code__:
+            if event == "return":
+                sys.settrace(None)
+                raise SignalError
+            return handle
+        return None
+
+    with fake_server(pair_reader) as server, Client([server.target], timeout=60) as client:
+        assert client.kv_get("k") == PAIR
+        sys.settrace(handle)
+        try:
+            with pytest.raises(SignalError):
+                client.kv_get("k")
+        finally:
+            sys.settrace(None)
+        assert client.start(request_types.read(KvGet("k"))).result(30)
+
+
+@pytest.mark.parametrize("wrong", [math.inf, math.nan, "5", None])
+def test_what_is_no_time_is_refused_at_once(wrong: Any) -> None:
+    """On the client's thread it would end that, and all calls would wait for ever."""
+    for kind in (Client, AsyncClient):
+        with pytest.raises(InvalidError, match="seconds"):
+            kind(agent="/nobody", timeout=wrong)
+    with pytest.raises(InvalidError, match="seconds"):
+        HttpClient("http://127.0.0.1:1", timeout=wrong)
+    with pytest.raises(InvalidError, match="seconds"):
+        request_types.create_session("", ttl=wrong, lock_delay=0, behavior="release", name="", checks=())
+    if wrong is not None:
+        with pytest.raises(InvalidError, match="seconds"):
+            request_types.transact((), timeout=wrong)

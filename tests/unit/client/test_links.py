@@ -1,0 +1,122 @@
+"""The connections of a client: what one tells between two turns is not lost."""
+
+import random
+import select
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, cast
+
+import pytest
+
+from coordd.client import links as links_module
+from coordd.client.calls import Call
+from coordd.client.core import ClientCore
+from coordd.client.links import Links
+from coordd.errors import ConfigError
+from coordd.messages.client import AgentBeat, BeatTaken, Reply
+from coordd.messages.codec import decode_request, encode_reply
+from coordd.resolver.hosts import Resolver
+from coordd.transport.clients import ClientSocket, close_context, open_context
+from coordd.transport.security import generate
+from coordd.transport.sockets import readable
+from tests.unit.transport.support import collect, wait_until
+
+NOW = 1000.0
+"""It stands still: no look is due by the time that has passed."""
+
+
+@pytest.fixture
+def server(tmp_path: Path) -> Iterator[ClientSocket]:
+    context = open_context()
+    socket = ClientSocket.on_path(context, tmp_path / "socket")
+    yield socket
+    socket.close()
+    close_context(context)
+
+
+@pytest.fixture
+def core(server: ClientSocket) -> ClientCore:
+    return ClientCore({server.address: ""}, NOW, rng=random.Random(1))
+
+
+@pytest.fixture
+def links(core: ClientCore) -> Iterator[Links]:
+    """Connected, which its descriptor tells only once: it has not ended the sleep of a turn that comes later."""
+    context, poll = open_context(), select.poll()
+    links = Links(core, context, generate(), lambda one: poll.register(one.poll_target), lambda _: None)
+    links.turn(NOW)
+    deadline = time.monotonic() + 60
+    while not core.servers.up and time.monotonic() < deadline:
+        if poll.poll(100):
+            links.turn(NOW, woken=())
+    yield links
+    links.close()
+    close_context(context)
+
+
+def begin_beat(core: ClientCore) -> Call:
+    call = core.new_call(AgentBeat("h1"), NOW, timeout=5)
+    core.start(call, NOW)
+    return call
+
+
+def test_a_connection_that_comes_up_between_sleep_and_turn_is_used(core: ClientCore, links: Links) -> None:
+    assert core.servers.up
+
+
+class Named:
+    """Links to a server that was given by name, over no network."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, name: str = "s1:8311") -> None:
+        self.known: dict[str, tuple[str, ...]] = {}
+        self.now = NOW
+        resolver = Resolver(look_up=self._look_up, clock=lambda: self.now, start=lambda work: work())
+        monkeypatch.setattr(links_module, "Resolver", lambda: resolver)
+        monkeypatch.setattr(Links, "_open", lambda links, address, key, now: None)
+        self.core = ClientCore({name: "KEY"}, NOW, rng=random.Random(1))
+        self.links = Links(self.core, cast(Any, None), cast(Any, None), lambda _: None, lambda _: None)
+
+    def _look_up(self, address: str) -> tuple[str, ...]:
+        if address not in self.known:
+            raise ConfigError(f"the name in {address} can't be resolved")
+        return self.known[address]
+
+    def targets(self, seconds: float = 0.0) -> dict[str, str]:
+        self.now += seconds
+        self.links.turn(self.now)
+        return dict(self.core.targets)
+
+
+def test_a_name_stands_for_all_its_addresses_until_a_server_is_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    named = Named(monkeypatch)
+    call = begin_beat(named.core)
+    assert named.targets() == {}
+    assert named.links.next_deadline is not None
+    assert named.links.next_deadline < NOW + 0.1
+    named.targets(5)
+    ((ended, error),) = named.core.take_completed()
+    assert ended is call
+    assert str(error).endswith("in the time given: the name in s1:8311 can't be resolved")
+
+    named.known["s1:8311"] = ("10.0.0.1:8311", "10.0.0.2:8311")
+    assert named.targets(1.1) == {"10.0.0.1:8311": "KEY", "10.0.0.2:8311": "KEY"}
+    named.core.connected("10.0.0.1:8311", named.now)
+    named.known["s1:8311"] = ("10.0.0.9:8311",)
+    assert "10.0.0.9:8311" not in named.targets(100)
+    named.core.lost("10.0.0.1:8311", named.now)
+    assert named.targets(1) == {"10.0.0.9:8311": "KEY"}
+
+
+def test_an_answer_that_is_here_counts_however_late_it_is_looked_for(
+    server: ClientSocket, core: ClientCore, links: Links
+) -> None:
+    """The process, or its host, may have stood still."""
+    call = begin_beat(core)
+    links.turn(NOW)
+    ((client, frame),) = collect(lambda: server.receive(10, 1000))
+    assert server.send(client, encode_reply(Reply(decode_request(frame).id, BeatTaken(100))))
+    (connection,) = (link.connection for link in links._links.values())
+    wait_until(lambda: readable(connection._dealer))
+    links.turn(NOW + 60)
+    assert core.take_completed() == [(call, BeatTaken(100))]

@@ -1,0 +1,961 @@
+"""Locks: the guard's arithmetic with a clock that the test turns, the steps, and both Lock classes on a scripted server."""
+
+import asyncio
+import signal
+import threading
+from collections.abc import Iterator
+from functools import partial
+from math import inf, nan
+
+import pytest
+
+from coordd.client import Client, WantedLock, lock_steps, locks, renewals, request_types
+from coordd.client.aio import AsyncClient
+from coordd.client.locks import Guard, Hold, LockSettings, new_hold
+from coordd.client.steps import Steps
+from coordd.errors import (
+    ConflictError,
+    CoorddError,
+    DeniedError,
+    InvalidError,
+    LockLostError,
+    NoAnswerError,
+    NoLeaderError,
+    NotFoundError,
+    TimedOutError,
+)
+from coordd.messages.client import (
+    Error,
+    Keepalive,
+    Ok,
+    Read,
+    ReadResult,
+    Renewed,
+    RenewSession,
+    ReplyBody,
+    Request,
+    Unsubscribe,
+    Write,
+    Written,
+)
+from coordd.messages.command import (
+    CreateSession,
+    DestroySession,
+    Done,
+    ExpireSessions,
+    Failure,
+    Fence,
+    KvDelete,
+    KvPut,
+    LockAcquire,
+    LockCancel,
+    LockGrant,
+    RaiseFeatureLevel,
+    RegisterClient,
+    command_decoder,
+)
+from coordd.messages.lock import (
+    AcquiredLocks,
+    AcquireLocks,
+    ListSessionLocks,
+    LostLock,
+    ReleaseLocks,
+    SessionLock,
+    SessionLocks,
+)
+from coordd.messages.query import ListLocks, LockInfo, Locks, LockWaiter
+from coordd.state.limits import Limits
+from tests.unit.client.fake_server import command_of, fake_server
+from tests.unit.client.support import until
+from tests.unit.state.world import World
+from tests.unit.transport.support import wait_until
+
+TTL = 10.0
+
+
+class Clock:
+    def __init__(self) -> None:
+        self.now = 500.0
+
+    def __call__(self) -> float:
+        return self.now
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> Iterator[Clock]:
+    """By which clients made from now on renew and lose their locks: no busy machine makes them lose one.
+
+    After the test it runs on until all locks are lost. A thread that renewed one by this clock would otherwise compare
+    it with the real one for ever, and take the processor from all later tests."""
+    clock = Clock()
+    for shell in ("_async", "_sync"):
+        for module in ("lock", "renewer"):
+            monkeypatch.setattr(f"coordd.client.{shell}.{module}.clock", clock)
+    before = set(threading.enumerate())
+    yield clock
+    clock.now += 10**9
+    wait_until(lambda: all(thread.name != "coordd-renewals" for thread in {*threading.enumerate()} - before))
+
+
+# --- the guard ----------------------------------------------------------------------------------------------------------
+
+
+def test_the_lock_counts_as_lost_before_the_ttl_of_the_last_renewal_sent() -> None:
+    clock = Clock()
+    guard = Guard(TTL, clock)
+    sent_at = clock.now + 3
+    clock.now += 7  # the answer took four seconds: they are not ours
+    guard.renewed(sent_at)
+    clock.now = sent_at + TTL - guard.margin - 0.01
+    before = guard.lost
+    clock.now += 0.02
+    assert (before, guard.lost) == (False, True)
+    assert clock.now < sent_at + TTL
+
+
+@pytest.mark.parametrize("ttl", [1.0, 2.0, 15.0, 60.0, 86400.0])
+def test_there_is_a_margin_for_every_ttl(ttl: float) -> None:
+    clock = Clock()
+    guard = Guard(ttl, clock)
+    assert 0.1 <= guard.margin <= 2.0
+    assert guard.safe_until <= clock.now + ttl - 0.1
+    assert guard.until_renewal == pytest.approx(ttl / 3)
+
+
+def test_once_lost_is_lost() -> None:
+    clock = Clock()
+    guard = Guard(TTL, clock)
+    clock.now += TTL
+    assert guard.lost
+    guard.renewed(clock.now)
+    assert guard.lost
+    assert guard.left == 0
+    refused = Guard(TTL, clock)
+    refused.lose("ended")
+    assert refused.lost
+
+
+def test_a_loss_that_is_told_during_a_look_at_the_clock_stays() -> None:
+    """The thread that renews hears of it while the one that works asks whether the lock is lost."""
+    told: list[Guard] = []
+
+    def clock() -> float:
+        if told:
+            told.pop().lose("ended")
+        return 500.0
+
+    guard = Guard(TTL, clock)
+    told.append(guard)
+    looks = [guard.lost for _ in range(2)]
+    assert not told
+    assert looks[1]
+
+
+def test_an_older_renewal_does_not_shorten_the_time() -> None:
+    clock = Clock()
+    guard = Guard(TTL, clock)
+    clock.now += 5
+    guard.renewed(clock.now)
+    safe_until = guard.safe_until
+    guard.renewed(clock.now - 2)
+    assert guard.safe_until == safe_until
+
+
+def test_check_looks_at_the_clock() -> None:
+    clock = Clock()
+    hold = Hold(LockSettings("job", ttl=TTL), Guard(TTL, clock), "s1", tokens=(9,))
+    hold.check()
+    clock.now += TTL  # the process was stopped: no thread has noticed anything
+    with pytest.raises(LockLostError, match="job"):
+        hold.check()
+    with pytest.raises(LockLostError):
+        Hold(LockSettings("job"), Guard(TTL, clock), "s1").check()
+
+
+@pytest.mark.parametrize(
+    ("answer", "renewed"),
+    [
+        (Renewed(10_000, gone=("s1",)), [True, False] * 3),
+        (Renewed(10_000), [True, False] * 3),
+        (NotFoundError("gone"), [False] * 6),
+    ],
+)
+def test_a_session_is_renewed_once_for_all_its_locks(answer: Renewed | NotFoundError, renewed: list[bool]) -> None:
+    """A server of an earlier version looks at the first session alone, and says nothing of the others."""
+    clock = Clock()
+    held = renewals.Renewals(clock)
+    holds = []
+    for number in range(6):
+        holds.append(Hold(LockSettings(f"l{number}", ttl=TTL), Guard(TTL, clock), f"s{number % 2}", tokens=(9,)))
+        held.add(holds[-1], lambda: None)
+        clock.now += 0.6
+    clock.now += 1
+    due = held.due()
+    assert held.ask(due).body == RenewSession("s0", ("s1",))
+    assert len(due) == 6
+    held.answered(due, clock.now, answer)
+    clock.now += TTL - 3
+    assert [not hold.guard.lost for hold in holds] == renewed
+
+
+def test_a_holder_whose_renewals_are_refused_is_told_so() -> None:
+    clock = Clock()
+    held, hold = renewals.Renewals(clock), Hold(LockSettings("l", ttl=TTL), Guard(TTL, clock), "s", tokens=(9,))
+    held.add(hold, list)
+    held.answered([hold], clock.now, DeniedError("lacks session:write"))
+    assert not hold.guard.lost
+    clock.now += TTL
+    with pytest.raises(LockLostError, match="refused: lacks session:write"):
+        hold.check()
+
+
+def test_a_lock_that_was_lost_keeps_its_reason_though_a_renewal_is_refused_later() -> None:
+    clock = Clock()
+    held, hold = renewals.Renewals(clock), Hold(LockSettings("l", ttl=TTL), Guard(TTL, clock), "s", tokens=(9,))
+    held.add(hold, list)
+    held.refused(Fence("l", 9))
+    held.answered([hold], clock.now, DeniedError("lacks session:write"))
+    with pytest.raises(LockLostError, match="a write under its token was refused"):
+        hold.check()
+
+
+def test_a_loss_between_the_grant_and_the_holders_first_look_is_told_at_once() -> None:
+    clock = Clock()
+    held, hold = renewals.Renewals(clock), Hold(LockSettings("l", ttl=TTL), Guard(TTL, clock), "s", tokens=(9,))
+    held.add(hold, list)
+    held.lose(hold, "released by an operator")
+    assert held.take_lost() == [list]
+    held.add(hold, dict)
+    assert held.take_lost() == [dict]
+
+
+def test_a_session_is_renewed_while_the_answer_for_another_one_takes_long() -> None:
+    clock = Clock()
+    held = renewals.Renewals(clock)
+    slow, other = (Hold(LockSettings(f"l{n}", ttl=TTL), Guard(TTL, clock), f"s{n}", tokens=(9,)) for n in range(2))
+    held.add(slow, lambda: None)
+    clock.now += TTL / 3
+    other.guard.renewed(clock.now)
+    held.add(other, lambda: None)
+    sent_at = clock.now
+    assert held.due() == [slow]
+    clock.now += TTL / 3
+    assert held.due() == [other]
+    assert held.due() == []
+    clock.now += TTL / 10
+    held.answered([slow], sent_at, Renewed(10_000))
+    assert slow.guard.left == pytest.approx(sent_at + TTL - slow.guard.margin - clock.now)
+    assert held.due() == [slow]
+
+
+def test_a_session_ends_with_the_last_of_its_locks() -> None:
+    """Whichever is given back first: else another could have the lock of one who surely holds it."""
+    held = renewals.Renewals(Clock())
+    first = new_hold(LockSettings("first"), Clock())
+    others = [new_hold(LockSettings(name, session=first.session), Clock()) for name in ("second", "third")]
+    alone = new_hold(LockSettings("alone"), Clock())
+    for hold in (first, *others, alone):
+        held.add(hold, list)
+    ended = []
+    for hold in (others[0], first, others[1], alone):
+        held.remove(hold)
+        ended.append([command_decoder.decode(ask.body.command) for ask in lock_steps.release(hold)])
+    assert ended == [[], [], [DestroySession(first.session)], [DestroySession(alone.session)]]
+
+
+def test_several_locks_of_which_one_is_refused_leave_nothing_behind() -> None:
+    held = renewals.Renewals(Clock())
+    outer = new_hold(LockSettings("b"), Clock())
+    held.add(outer, list)
+    both = LockSettings("a, b", several=(WantedLock("a"), WantedLock("b")), session=outer.session)
+    with pytest.raises(InvalidError, match="'b' is taken in this session already"):
+        held.add(new_hold(both, Clock()), list)
+    held.add(new_hold(LockSettings("a", session=outer.session), Clock()), list)
+    twice = new_hold(LockSettings("c, c", several=(WantedLock("c"), WantedLock("c"))), Clock())
+    held.add(twice, list)
+    held.remove(twice)  # the servers have refused it
+    assert len(held) == 2
+
+
+def test_a_loss_is_due_to_be_told_while_a_renewal_is_under_way() -> None:
+    clock = Clock()
+    held = renewals.Renewals(clock)
+    hold = Hold(LockSettings("l", ttl=TTL), Guard(TTL, clock), "s", tokens=(9,))
+    held.add(hold, list)
+    clock.now += TTL / 3
+    assert held.due() == [hold]
+    assert held.due() == held.take_lost() == []
+    assert held.next_at == hold.guard.safe_until
+    clock.now = held.next_at
+    assert held.take_lost() == [list]
+
+
+@pytest.mark.parametrize("settings", [{"ttl": 0.9}, {"ttl": nan}, {"ttl": inf}, {"wait": -1.0}, {"wait": nan}])
+def test_settings_that_can_not_work_are_refused(settings: dict[str, float]) -> None:
+    with pytest.raises(InvalidError, match="job"):
+        LockSettings("job", **settings)  # type: ignore[arg-type]
+
+
+# --- the steps --------------------------------------------------------------------------------------------------------------
+
+
+def asked(steps: Steps[None], answer: object = None) -> object:
+    """The next request of the procedure: a command, or the body of a read."""
+    ask = next(steps) if answer is None else steps.send(answer)
+    return command_decoder.decode(ask.body.command) if isinstance(ask.body, Write) else ask.body
+
+
+def locked(index: int, holder: str, token: int = 0, waiters: tuple[str, ...] = ()) -> ReadResult:
+    rows = tuple(LockWaiter(session, 0) for session in waiters)
+    return ReadResult(index, Locks((LockInfo("job", holder, token, rows, 0),)))
+
+
+def waiting(wait: float | None) -> tuple[Clock, Hold, Steps[None]]:
+    clock = Clock()
+    hold = Hold(LockSettings("job", ttl=TTL, wait=wait), Guard(TTL, clock, waits=True), "mine")
+    return clock, hold, before_level_5(lock_steps.acquire(hold, clock))
+
+
+def before_level_5(steps: Steps[None]) -> Steps[None]:
+    """As it goes on where the servers don't know the first command."""
+    next(steps)
+    ask = steps.throw(ConflictError("AcquireLocks needs feature level 5, the cluster is at 4"))
+    while True:
+        try:
+            try:
+                answer = yield ask
+            except CoorddError as error:
+                ask = steps.throw(error)
+            else:
+                ask = steps.send(answer)
+        except StopIteration:
+            return
+
+
+def test_a_free_lock_is_granted_at_once() -> None:
+    _, hold, steps = waiting(wait=0)
+    assert asked(steps) == LockAcquire("job", "mine", 0)
+    with pytest.raises(StopIteration):
+        steps.send(LockGrant(5, token=5, holder="mine"))
+    assert hold.token == 5
+
+
+def test_without_waiting_a_held_lock_is_a_conflict() -> None:
+    _, hold, steps = waiting(wait=0)
+    asked(steps)
+    with pytest.raises(ConflictError, match="other"):
+        steps.send(LockGrant(5, holder="other"))
+    assert not hold.token
+
+
+def test_a_waiter_sees_its_grant_in_the_list() -> None:
+    _, hold, steps = waiting(wait=60)
+    assert asked(steps) == LockAcquire("job", "mine", 60_000)
+    assert asked(steps, LockGrant(5, position=1, holder="other")) == Read(ListLocks("job"), index=0, wait_ms=0)
+    assert asked(steps, locked(5, "other", 3, ("mine",))) == Read(ListLocks("job"), index=5, wait_ms=30_000)
+    with pytest.raises(StopIteration):
+        steps.send(locked(8, "mine", 8))
+    assert hold.token == 8
+
+
+def test_a_waiter_stops_at_its_time() -> None:
+    clock, hold, steps = waiting(wait=5)
+    asked(steps)
+    asked(steps, LockGrant(5, position=1, holder="other"))
+    clock.now += 5
+    with pytest.raises(TimedOutError, match="job"):
+        steps.send(locked(5, "other", 3, ("mine",)))
+    give_up = lock_steps.give_up(hold)
+    assert asked(give_up) == LockCancel("job", "mine")
+    assert asked(give_up, Done(9)) == DestroySession("mine")
+
+
+def test_a_waiter_notices_that_its_place_or_its_session_is_gone() -> None:
+    _, _, steps = waiting(wait=None)
+    asked(steps)
+    asked(steps, LockGrant(5, position=1, holder="other"))
+    with pytest.raises(TimedOutError, match="place"):
+        steps.send(locked(6, "other", 3, ()))
+    _, hold, steps = waiting(wait=None)
+    asked(steps)
+    asked(steps, LockGrant(5, position=1, holder="other"))
+    hold.guard.lose("ended")  # as the servers have answered a renewal
+    with pytest.raises(LockLostError):
+        steps.send(locked(6, "other", 3, ("mine",)))
+
+
+@pytest.mark.parametrize("queued", [False, True])
+@pytest.mark.parametrize("lives", [False, True])
+def test_a_grant_that_is_heard_of_after_the_ttl_is_no_lock_until_the_session_is_renewed(
+    queued: bool, lives: bool
+) -> None:
+    clock, hold, steps = waiting(wait=None)
+    asked(steps)
+    if queued:
+        asked(steps, LockGrant(5, position=1, holder="other"))
+    clock.now += TTL
+    assert asked(steps, locked(8, "mine", 8) if queued else LockGrant(5, token=5, holder="mine")) == RenewSession(
+        "mine"
+    )
+    assert not hold.tokens
+    if not lives:
+        with pytest.raises(LockLostError):
+            steps.throw(NotFoundError("gone"))
+        return
+    renewed_at = clock.now
+    clock.now += 1
+    assert isinstance(asked(steps, TTL), AcquireLocks)  # an operator may have taken it away since the first answer
+    with pytest.raises(StopIteration):
+        steps.send(AcquiredLocks(9, tokens=(8,)))
+    assert hold.token == 8
+    clock.now = renewed_at + TTL - hold.guard.margin - 0.01
+    hold.check()
+    clock.now += 0.02
+    with pytest.raises(LockLostError):
+        hold.check()
+
+
+@pytest.mark.parametrize("wait", [None, 5])
+def test_a_lock_whose_every_answer_comes_after_the_ttl_is_left_to_others(wait: float | None) -> None:
+    clock = Clock()
+    hold = Hold(LockSettings("job", ttl=TTL, wait=wait), Guard(TTL, clock, waits=True), "mine")
+    steps = lock_steps.acquire(hold, clock)
+    asked(steps)
+    for request in (RenewSession, AcquireLocks):
+        clock.now += TTL
+        assert isinstance(asked(steps, TTL if request is AcquireLocks else AcquiredLocks(9, tokens=(8,))), request)
+    clock.now += TTL
+    with pytest.raises(LockLostError):
+        steps.send(AcquiredLocks(9, tokens=(8,)))
+
+
+def test_a_session_that_ended_while_nobody_answered_is_no_wrong_request() -> None:
+    clock, _, steps = waiting(wait=None)
+    asked(steps)
+    clock.now += TTL
+    with pytest.raises(LockLostError):
+        steps.throw(InvalidError("invalid session 'mine'"))
+
+
+def test_other_refusals_are_no_reason_to_ask_in_the_old_way() -> None:
+    for settings, error in (
+        (LockSettings("job"), ConflictError("it has 3 places for others")),
+        (LockSettings("job", shared=True), ConflictError("AcquireLocks needs feature level 5, the cluster is at 4")),
+    ):
+        steps = lock_steps.acquire(Hold(settings, Guard(TTL, Clock()), "mine"), Clock())
+        next(steps)
+        with pytest.raises(ConflictError, match=error.text):
+            steps.throw(error)
+
+
+def of_session(
+    index: int, held: tuple[SessionLock, ...] = (), waiting: bool = False, lost: tuple[LostLock, ...] = ()
+) -> ReadResult:
+    return ReadResult(index, SessionLocks(held, (SessionLock("a", 0, position=1),) if waiting else (), lost))
+
+
+def waiting_for_two() -> tuple[Hold, Steps[None]]:
+    """Queued for a, and for b to be shared."""
+    clock = Clock()
+    wanted = (WantedLock("a"), WantedLock("b", shared=True))
+    hold = Hold(LockSettings("a, b", ttl=TTL, wait=60, several=wanted), Guard(TTL, clock), "mine")
+    steps = lock_steps.acquire(hold, clock)
+    command = asked(steps)
+    assert isinstance(command, AcquireLocks)
+    assert (command.session, command.locks, command.wait_ms) == ("mine", wanted, 60_000)
+    queued = AcquiredLocks(5, position=1, lock="a", holder="other")
+    assert asked(steps, queued) == Read(ListSessionLocks("mine"), index=4, wait_ms=30_000)
+    assert asked(steps, of_session(5, waiting=True)) == Read(ListSessionLocks("mine"), index=5, wait_ms=30_000)
+    return hold, steps
+
+
+def test_several_locks_are_held_when_all_are_granted() -> None:
+    hold, steps = waiting_for_two()
+    with pytest.raises(StopIteration):
+        steps.send(of_session(9, (SessionLock("a", 9), SessionLock("b", 8, shared=True))))
+    assert hold.fences == (Fence("a", 9), Fence("b", 8))
+    assert asked(lock_steps.release(hold)) == ReleaseLocks("mine", ("a", "b"))
+
+
+def test_a_lock_that_became_free_with_the_request_for_it_is_not_waited_for() -> None:
+    """Of many sessions that end together some end with the next command."""
+    world, clock = World(limits=Limits(portion=1)), Clock()
+    world.done(RaiseFeatureLevel(world.term, 5))
+    for name in ("a", "b", "mine"):
+        world.session(name, lock_delay_ms=0)
+    assert world.grant(AcquireLocks("b", (WantedLock("job"),))).token
+    ending = tuple((one.id, one.create_index) for one in world.machine.sessions_alive() if one.id != "mine")
+    world.done(ExpireSessions(world.term, ending))
+    hold = Hold(LockSettings("job", ttl=TTL, wait=60), Guard(TTL, clock), "mine")
+    steps = lock_steps.acquire(hold, clock)
+    command = asked(steps)
+    assert isinstance(command, AcquireLocks)
+    queued = world.grant(command)
+    assert not queued.token
+    read = asked(steps, queued)
+    assert isinstance(read, Read)
+    found = world.ask(read.query)
+    assert found.index > read.index  # else the read would wait for the next change
+    with pytest.raises(StopIteration):
+        steps.send(ReadResult(found.index, found.value))
+    assert hold.token == queued.index
+
+
+def test_a_waiter_is_told_why_it_waits_no_longer() -> None:
+    _, steps = waiting_for_two()
+    with pytest.raises(TimedOutError, match="place"):
+        steps.send(of_session(9))
+    _, steps = waiting_for_two()
+    with pytest.raises(LockLostError, match="by an operator: repair"):
+        steps.send(of_session(9, lost=(LostLock("mine", "a", 9, "repair"),)))
+
+
+@pytest.mark.parametrize("settings", [{"shared": True, "places": 2}, {"places": 0}])
+def test_ways_of_holding_that_exclude_each_other_are_refused(settings: dict[str, int]) -> None:
+    with pytest.raises(InvalidError, match="job"):
+        LockSettings("job", **settings)  # type: ignore[arg-type]
+
+
+# --- on a scripted server -------------------------------------------------------------------------------------------------
+
+
+class LockServer:
+    """One lock, granted to everybody with the index of the request, and sessions whose renewals the test can refuse."""
+
+    def __init__(self) -> None:
+        self.renew = True
+        self.granted = True
+        self.renewals = 0
+        self.commands: list[object] = []
+        self.gone: set[str] = set()
+        self.lost: tuple[LostLock, ...] = ()
+        self.together = True
+        """Renews all sessions of a request, as servers do since feature level 2."""
+        self._results: dict[tuple[int, int, bytes], Written] = {}
+        """Of each write: one whose answer takes a second comes again, and must not take effect twice."""
+
+    def __call__(self, request: Request) -> ReplyBody | None:
+        match request.body:
+            case RenewSession(others=others):
+                self.renewals += 1
+                gone = tuple(self.gone & {*others}) if self.together and others else None
+                return Renewed(1000, gone, self.lost) if self.renew else None
+            case Keepalive():
+                return Ok()
+            case Read(index=0):
+                return of_session(5, waiting=True)
+            case Read() | Unsubscribe():  # the second ends a read whose caller was cancelled
+                return None
+        assert isinstance(request.body, Write)
+        write = request.body.client, request.body.number, bytes(request.body.command)
+        if write not in self._results:
+            self._results[write] = self._run(command_of(request))
+        return self._results[write]
+
+    def _run(self, command: object) -> Written:
+        self.commands.append(command)
+        index = len(self.commands)
+        if isinstance(command, AcquireLocks):
+            return Written(AcquiredLocks(index, tokens=(index,) if self.granted else (), holder="other"))
+        return Written(Done(index))
+
+
+def kinds(server: LockServer) -> list[type]:
+    """Of the commands, but for the client's registration."""
+    return [type(command) for command in server.commands if not isinstance(command, RegisterClient)]
+
+
+def test_a_lock_is_taken_renewed_and_given_back(clock: Clock) -> None:
+    script = LockServer()
+    with fake_server(script) as server, Client([server.target]) as client:
+        with client.lock("job", ttl=60.0, node="h1") as lock:
+            assert lock.token
+            lock.check()
+            for _ in range(2):
+                clock.now += 25
+                wait_until(lambda: 50 < lock.left <= 60)
+        assert kinds(script) == [CreateSession, AcquireLocks, ReleaseLocks, DestroySession]
+        (session,) = (command for command in script.commands if isinstance(command, CreateSession))
+        assert (session.node, session.ttl_ms, session.node_checks) == ("h1", 60_000, ())
+        assert not lock.lost.is_set()
+        assert not lock.token
+
+
+def test_the_holder_learns_of_the_loss_before_the_ttl(clock: Clock) -> None:
+    script = LockServer()
+    told = threading.Event()
+    with fake_server(script) as server, Client([server.target]) as client:
+        script.renew = False
+        lock = client.lock("job", ttl=10.0, on_lost=told.set)
+        lock.acquire()
+        lock.check()
+        clock.now += 9.9  # nothing was renewed, so the servers' TTL runs out ten seconds after the request or later
+        assert lock.lost.wait(60)
+        with pytest.raises(LockLostError):
+            lock.check()
+        with pytest.raises(LockLostError, match="before the work was done"):
+            lock.__exit__(None, None, None)
+        assert told.wait(60)
+
+
+def test_the_time_that_an_answer_takes_is_not_ours(clock: Clock) -> None:
+    script = LockServer()
+    heard: list[float] = []
+
+    def slow_renewal(request: Request) -> ReplyBody | None:
+        if not isinstance(request.body, RenewSession):
+            return script(request)
+        if heard:
+            return None
+        heard.append(clock.now)
+        clock.now += 10
+        return Renewed(60_000)
+
+    with fake_server(slow_renewal) as server, Client([server.target]) as client:
+        lock = client.lock("job", ttl=60.0)
+        lock.acquire()
+        clock.now += 21
+        wait_until(lambda: lock.left > 40)  # the answer is here
+        clock.now = heard[0] + 59.9
+        assert lock.lost.wait(60)
+        lock.release()
+
+
+def test_a_session_that_is_gone_is_a_loss_at_once(clock: Clock) -> None:
+    script = LockServer()
+    with fake_server(script) as server, Client([server.target]) as client:
+        server.answer = lambda request: (
+            Error("not-found", "gone") if isinstance(request.body, RenewSession) else script(request)
+        )
+        lock = client.lock("job", ttl=60.0)
+        lock.acquire()
+        clock.now += 21  # it is to be renewed, and has more than half of its time left
+        assert lock.lost.wait(60)
+        lock.release()
+
+
+def refusing_fences(script: LockServer, request: Request) -> ReplyBody | None:
+    if (
+        isinstance(request.body, Write)
+        and isinstance(command := command_of(request), KvPut | KvDelete)
+        and command.fence
+    ):
+        return Written(Failure(9, "conflict", "lock 'job' is not held under this token"))
+    return script(request)
+
+
+@pytest.mark.parametrize("other", [Fence("job", 1), Fence("another", 3)])
+def test_a_fenced_write_that_is_refused_is_a_loss_at_once(other: Fence) -> None:
+    """`check` must not say for another moment that the lock is held."""
+    script = LockServer()
+    with fake_server(partial(refusing_fences, script)) as server, Client([server.target]) as client:
+        lock = client.lock("job", ttl=60.0)
+        lock.acquire()
+        with pytest.raises(ConflictError):
+            client.kv_put("a", b"", fence=other)
+        lock.check()
+        with pytest.raises(ConflictError):
+            client.start(request_types.kv_delete("a", fence=Fence("job", lock.token))).result()
+        with pytest.raises(LockLostError):
+            lock.check()
+        assert lock.lost.wait(60)
+        lock.release()
+
+
+@pytest.mark.asyncio
+async def test_an_async_fenced_write_that_is_refused_is_a_loss_at_once() -> None:
+    script = LockServer()
+    with fake_server(partial(refusing_fences, script)) as server:
+        async with AsyncClient([server.target]) as client:
+            lock = client.lock("job", ttl=60.0)
+            await lock.acquire()
+            with pytest.raises(ConflictError):
+                await client.kv_put("a", b"", fence=Fence("job", lock.token))
+            with pytest.raises(LockLostError):
+                lock.check()
+            await asyncio.wait_for(lock.lost.wait(), 60)
+
+
+def test_a_holder_is_told_why_an_operator_has_released_its_lock(clock: Clock) -> None:
+    script = LockServer()
+    with fake_server(script) as server, Client([server.target]) as client:
+        lock = client.lock("job", ttl=60.0)
+        lock.acquire()
+        script.lost = (LostLock(lock.session, "job", lock.token, "repair"),)
+        clock.now += 21
+        assert lock.lost.wait(60)
+        with pytest.raises(LockLostError, match="repair"):
+            lock.check()
+        with pytest.raises(LockLostError, match="before the work was done: released by an operator"):
+            lock.__exit__(None, None, None)
+        assert kinds(script)[-2:] == [ReleaseLocks, DestroySession]
+
+
+def test_an_unanswered_renewal_holds_nobody_up(clock: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
+    script = LockServer()
+    script.renew = False
+
+    def asked(times: int) -> bool:
+        clock.now += 0.1
+        return script.renewals >= times
+
+    with fake_server(script) as server, Client([server.target]) as client, client.lock("job", ttl=86_400.0):
+        clock.now += 30_000
+        monkeypatch.setattr(renewals, "_LONGEST_SECONDS", 0.2)
+        wait_until(lambda: asked(2))  # each is asked for anew, long before the lock is lost
+        monkeypatch.setattr(renewals, "_LONGEST_SECONDS", 3600.0)
+        wait_until(lambda: asked(4))  # whoever waited for the last one would wait for an hour
+    assert kinds(script)[-2:] == [ReleaseLocks, DestroySession]
+
+
+def test_who_does_not_get_the_lock_leaves_nothing_behind() -> None:
+    script = LockServer()
+    script.granted = False
+    with fake_server(script) as server, Client([server.target]) as client:
+        with pytest.raises(ConflictError), client.lock("job", wait=0):
+            pass
+        assert kinds(script) == [CreateSession, AcquireLocks, ReleaseLocks, DestroySession]
+
+
+class Away(LockServer):
+    """Its first waiter loses the place in the queue, as one does whose session ends while no server can be reached."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.granted = False
+
+    def __call__(self, request: Request) -> ReplyBody | None:
+        if isinstance(request.body, Read) and request.body.index:
+            self.granted = True
+            return of_session(6)
+        return super().__call__(request)
+
+
+AGAIN = [CreateSession, AcquireLocks, ReleaseLocks, DestroySession, CreateSession, AcquireLocks]
+
+
+@pytest.mark.usefixtures("clock")
+def test_a_waiter_whose_session_has_ended_queues_anew() -> None:
+    script = Away()
+    told: list[int] = []
+    with fake_server(script) as server, Client([server.target]) as client:
+        with client.lock("job", wait=60, on_lost=lambda: told.append(1)) as lock:
+            assert kinds(script) == AGAIN
+            assert not lock.lost.is_set()
+        assert not told
+
+
+@pytest.mark.usefixtures("clock")
+@pytest.mark.asyncio
+async def test_an_async_waiter_whose_session_has_ended_queues_anew() -> None:
+    script = Away()
+    with fake_server(script) as server:
+        async with AsyncClient([server.target]) as client, client.lock("job") as lock:
+            assert kinds(script) == AGAIN
+            assert not lock.lost.is_set()
+
+
+def test_a_waiter_keeps_its_place_while_no_server_answers_for_longer_than_its_ttl(
+    clock: Clock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(lock_steps, "_LONGEST_READ_SECONDS", 0.1)
+    script, back = LockServer(), threading.Event()
+    script.granted = script.renew = False
+
+    def silent(request: Request) -> ReplyBody | None:
+        waits = isinstance(request.body, Read) and request.body.index
+        if waits and not back.is_set():
+            clock.now += 60
+            back.set()
+            script.granted = script.renew = True
+        return None if waits else script(request)
+
+    away: list[CoorddError] = [NoAnswerError("the agent restarts, too")]
+
+    def obstacle() -> None:
+        if back.is_set() and away:
+            raise away.pop()
+
+    with fake_server(silent) as server, Client([server.target], timeout=0.5) as client:
+        monkeypatch.setattr(client, "agent_obstacle", obstacle)
+        with client.lock("job") as lock:
+            lock.check()
+            assert lock.left > 0
+        assert kinds(script) == [CreateSession, AcquireLocks, AcquireLocks, ReleaseLocks, DestroySession]
+        assert len({command.session for command in script.commands if isinstance(command, AcquireLocks)}) == 1
+
+
+@pytest.mark.parametrize(
+    ("wait", "created", "error", "end"),
+    [
+        (None, False, NoLeaderError("x"), NoLeaderError),  # a wrong address, most likely
+        (None, True, DeniedError("x"), DeniedError),
+        (0, True, LockLostError("x"), LockLostError),
+        (5, True, LockLostError("x"), TimedOutError),
+        (5, True, NoLeaderError("x"), NoLeaderError),
+    ],
+)
+def test_a_wait_ends(wait: float | None, created: bool, error: CoorddError, end: type[CoorddError]) -> None:
+    clock = Clock()
+    attempts = locks.Attempts(LockSettings("job", wait=wait), clock)
+    attempts.begin().created = created
+    if wait:
+        clock.now += 3
+        assert attempts.pause_after(error) <= 2
+        assert attempts.begin().settings.wait == 2
+    clock.now += 3
+    with pytest.raises(end):
+        attempts.pause_after(error)
+
+
+def test_the_error_of_the_work_is_not_hidden() -> None:
+    with fake_server(LockServer()) as server, Client([server.target]) as client:
+        with pytest.raises(ZeroDivisionError), client.lock("job"):
+            raise ZeroDivisionError
+        lock = client.lock("job")
+        with pytest.raises(LockLostError, match="not taken"):
+            lock.check()
+
+
+@pytest.mark.asyncio
+async def test_an_async_lock_is_taken_renewed_and_given_back(clock: Clock) -> None:
+    script = LockServer()
+    with fake_server(script) as server:
+        async with AsyncClient([server.target]) as client:
+            async with client.lock("job", ttl=60.0) as lock:
+                assert lock.token
+                lock.check()
+                for _ in range(2):
+                    clock.now += 25
+                    await until(lambda: lock.left > 50)
+            assert kinds(script) == [CreateSession, AcquireLocks, ReleaseLocks, DestroySession]
+
+
+@pytest.mark.asyncio
+async def test_an_async_holder_learns_of_the_loss_before_the_ttl(clock: Clock) -> None:
+    script = LockServer()
+    with fake_server(script) as server:
+        async with AsyncClient([server.target]) as client:
+            script.renew = False
+            lock = client.lock("job", ttl=10.0)
+            await lock.acquire()
+            lock.check()
+            clock.now += 9.9
+            await asyncio.wait_for(lock.lost.wait(), 60)
+            with pytest.raises(LockLostError):
+                lock.check()
+            with pytest.raises(LockLostError, match="before the work was done"):
+                await lock.__aexit__(None, None, None)
+
+
+@pytest.mark.asyncio
+async def test_an_error_of_one_holder_costs_no_other_its_lock(clock: Clock) -> None:
+    script = LockServer()
+
+    def fail() -> None:
+        raise ZeroDivisionError
+
+    complaints: list[object] = []
+    asyncio.get_running_loop().set_exception_handler(lambda loop, context: complaints.append(context["exception"]))
+    with fake_server(script) as server:
+        async with AsyncClient([server.target]) as client:
+            kept, lost = client.lock("kept", ttl=60.0), client.lock("lost", ttl=60.0, on_lost=fail)
+            await kept.acquire()
+            await lost.acquire()
+            script.gone = {lost.session}
+            clock.now += 25
+            await asyncio.wait_for(lost.lost.wait(), 60)
+            clock.now += 25
+            await until(lambda: kept.left > 50)
+            kept.check()
+            await kept.release()
+    assert [type(each) for each in complaints] == [ZeroDivisionError]
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("times", [1, 2])
+async def test_an_async_waiter_that_is_cancelled_leaves_nothing_behind(times: int) -> None:
+    script = LockServer()
+    script.granted = False
+    with fake_server(script) as server:
+        async with AsyncClient([server.target]) as client:
+            lock = client.lock("job", wait=60)
+            task = asyncio.get_running_loop().create_task(lock.acquire())
+            await until(lambda: AcquireLocks in kinds(script))
+            for _ in range(times):
+                task.cancel()
+                await asyncio.sleep(0)  # it begins to leave the queue
+            with pytest.raises(asyncio.CancelledError):
+                await task
+            if times == 2:  # then it goes on in the background
+                await until(lambda: DestroySession in kinds(script))
+            assert kinds(script) == [CreateSession, AcquireLocks, ReleaseLocks, DestroySession]
+
+
+@pytest.mark.asyncio
+async def test_who_is_cancelled_before_it_has_a_session_leaves_none_behind() -> None:
+    script = LockServer()
+
+    def without_answer(request: Request) -> ReplyBody | None:
+        reply = script(request)
+        creates = isinstance(request.body, Write) and isinstance(command_of(request), CreateSession)
+        return None if creates else reply
+
+    with fake_server(without_answer) as server:
+        async with AsyncClient([server.target]) as client:
+            task = asyncio.get_running_loop().create_task(client.lock("job").acquire())
+            await until(lambda: CreateSession in kinds(script))
+            task.cancel()
+            with pytest.raises(asyncio.CancelledError):
+                await task
+            assert kinds(script) == [CreateSession, DestroySession]
+
+
+@pytest.mark.parametrize(("together", "least", "most"), [(True, 1, 12), (False, 40, 1000)])
+def test_all_locks_of_a_client_are_renewed_together(clock: Clock, together: bool, least: int, most: int) -> None:
+    """But not by servers of feature level 1, which answer for the first session alone."""
+    script = LockServer()
+    script.together = together
+    with fake_server(script) as server, Client([server.target]) as client:
+        with client.lock("alone", ttl=60.0) as alone:  # of the answer for a single one they must not conclude that
+            clock.now += 25
+            wait_until(lambda: alone.left > 50)
+        held = [client.lock(f"job{n}", ttl=60.0) for n in range(40)]
+        for lock in held:
+            lock.acquire()
+        for _ in range(2):
+            clock.now += 25
+            wait_until(lambda: all(lock.left > 50 for lock in held))
+        assert least <= script.renewals <= most
+        if together:
+            script.gone = {held[7].session}
+            clock.now += 25
+            assert held[7].lost.wait(60)
+            assert not any(lock.lost.is_set() for lock in held if lock is not held[7])
+
+
+def test_a_waiter_that_is_interrupted_twice_leaves_nothing_behind() -> None:
+    """The second Ctrl-C comes while it leaves the queue."""
+    script = LockServer()
+    script.granted = False
+    pressed_at: list[type] = [Read, ReleaseLocks]
+    interrupted = threading.Event()
+
+    def interrupting(request: Request) -> ReplyBody | None:
+        answer = script(request)
+        if pressed_at and isinstance(command_of(request), pressed_at[0]):
+            pressed_at.pop(0)
+            signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGUSR1)
+            assert pressed_at or interrupted.wait(60)
+        return answer
+
+    with fake_server(interrupting) as server, Client([server.target]) as client:
+        earlier = signal.signal(signal.SIGUSR1, signal.default_int_handler)
+        try:
+            with pytest.raises(KeyboardInterrupt):
+                client.lock("job", wait=60).acquire()
+        finally:
+            signal.signal(signal.SIGUSR1, earlier)
+        assert kinds(script)[-1] is ReleaseLocks, "the second interruption should come before the answer"
+        interrupted.set()
+        wait_until(lambda: kinds(script)[-1] is DestroySession)

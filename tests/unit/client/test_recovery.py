@@ -1,0 +1,153 @@
+"""The client core recovers from a refused registration, and from a server that goes silent."""
+
+import pytest
+
+from coordd.client.calls import Call, Policy
+from coordd.messages.client import (
+    AgentBeat,
+    BeatTaken,
+    Body,
+    Error,
+    Read,
+    Request,
+    ServerInfo,
+    Servers,
+    ServersRequest,
+    Subscribe,
+    Written,
+)
+from coordd.messages.codec import decode_request, elsewhere
+from coordd.messages.command import Done
+from coordd.messages.query import KvGet
+from coordd.types import ServerId
+from tests.unit.client.test_core import FOUND, World, put, subscribe
+
+BLOCKING_READ = Read(KvGet("k"), index=5, wait_ms=30_000)
+DENIED = Error("denied", "ACL token not found")
+
+
+def forward_write(world: World) -> Call:
+    return world.submit(put(), timeout=5, numbered=True, or_once=True)
+
+
+def with_denied_registration() -> World:
+    world = World("a")
+    call = forward_write(world)
+    world.reply(*world.one(), DENIED)
+    world.reply(*world.one(), Written(Done(9)))
+    assert call.policy is Policy.ONCE
+    return world
+
+
+def test_new_token_enables_deduplication_again() -> None:
+    world = with_denied_registration()
+    world.core.token = ""
+    assert forward_write(world).policy is Policy.ONCE, "the token is the same"
+    world.core.token = "enrolled"
+    assert forward_write(world).policy is Policy.NUMBER
+
+
+def test_denial_of_the_previous_token_does_not_disable_deduplication() -> None:
+    world = World("a")
+    call = forward_write(world)
+    registration = world.one()
+    world.core.token = "enrolled"
+    world.reply(*registration, DENIED)
+    world.registered(77)
+    assert (call.policy, call.client) == (Policy.NUMBER, 77)
+
+
+def test_denied_registration_is_retried_in_case_the_token_was_created_since() -> None:
+    world = with_denied_registration()
+    world.wait(31)
+    assert forward_write(world).policy is Policy.NUMBER
+
+
+def test_start_and_end_of_writes_without_deduplication_are_logged_once() -> None:
+    world = with_denied_registration()
+    world.wait(31)
+    forward_write(world)
+    world.reply(*world.one(), DENIED)
+    world.fetch()
+    world.core.token = "enrolled"
+    forward_write(world)
+    world.registered()
+    start, end = world.core.complaints
+    assert "without deduplication" in start
+    assert DENIED.text in start
+    assert "deduplicated again" in end
+
+
+class Probed(World):
+    """A world in which all servers but `silent` answer probes."""
+
+    silent = ""
+    probes = 0
+
+    def listed(self) -> tuple[ServerInfo, ...]:
+        known = self.core.servers.known.items()
+        return tuple(ServerInfo(ServerId(address), "", address, key, True, False) for address, key in known)
+
+    def fetch(self) -> list[tuple[str, Request]]:
+        fresh = [(send.server, decode_request(send.frame)) for send in self.core.take_sends(self.now)]
+        for server, request in fresh:
+            if isinstance(request.body, ServersRequest):
+                self.probes += 1
+                if server != self.silent:
+                    self.reply(server, request, Servers("id", "dc1", self.listed(), 1))
+        fresh = [(server, request) for server, request in fresh if not isinstance(request.body, ServersRequest)]
+        self.sent += fresh
+        return fresh
+
+
+@pytest.mark.parametrize("body", [BLOCKING_READ, elsewhere("dc2", BLOCKING_READ)], ids=["local", "remote"])
+def test_blocking_read_moves_when_its_server_goes_silent(body: Body) -> None:
+    world = Probed("a", "b")
+    call = world.submit(body, timeout=70, patience=31)
+    first, _ = world.one()
+    world.wait(10)
+    assert len(world.sent) == 1, "the server answers its probes"
+    world.silent = first
+    world.wait(5)
+    (second, request), *others = world.sent[1:]
+    assert (second != first, request.body, others) == (True, body, [])
+    world.wait(17)
+    assert len(world.sent) == 2, "the first attempt was replaced already"
+    world.reply(second, request, FOUND)
+    assert world.done[call] == FOUND
+
+
+def test_blocking_read_is_not_duplicated_at_the_only_server() -> None:
+    world = Probed("a")
+    world.submit(BLOCKING_READ, timeout=40, patience=31)
+    world.silent = "a"
+    world.wait(30)
+    assert len(world.sent) == 1
+
+
+def test_subscription_moves_when_its_server_goes_silent() -> None:
+    world = Probed("a", "b")
+    world.silent, _ = subscribe(world)
+    world.wait(5)
+    assert {server for server, request in world.sent if isinstance(request.body, Subscribe)} == {"a", "b"}
+
+
+def test_client_that_waits_for_nothing_sends_no_probes() -> None:
+    world = Probed("a", "b")
+    world.submit(BLOCKING_READ, timeout=40, patience=31)
+    world.reply(*world.one(), FOUND)
+    before = world.probes
+    world.wait(20)
+    assert world.probes == before
+
+
+@pytest.mark.parametrize("interval", [1, 8])
+def test_agent_heartbeats_replace_probes(interval: int) -> None:
+    world = Probed("a", "b")
+    subscribe(world)
+    before = world.probes
+    for _ in range(2):
+        world.submit(AgentBeat("node"))
+        world.reply(*world.one(), BeatTaken(interval * 1000))
+        world.wait(interval / 2 + 0.5)
+    assert world.probes == before

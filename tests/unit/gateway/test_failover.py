@@ -1,0 +1,116 @@
+"""Instances that failover fetches with the cluster's token are filtered by the caller's rules."""
+
+import asyncio
+import socket
+from collections.abc import AsyncIterator, Iterator
+from uuid import UUID
+
+import msgspec
+import pytest
+
+from coordd.gateway import stale_cache
+from coordd.gateway.main import Gateway
+from coordd.gateway.stale_cache import LastAnswers
+from coordd.messages import command as c
+from coordd.messages import gateway as g
+from coordd.messages.client import Body, Consistency, Read, ReadResult, View
+from coordd.messages.codec import elsewhere
+from coordd.messages.prepared_query import PreparedQuery, PutPreparedQuery
+from coordd.messages.query import Health, ListChecks, Query, ServiceHealth
+from coordd.transport.pipe import Pipe
+from tests.unit.gateway.test_stale_cache import There, read, view
+from tests.unit.server.builders import expect, write
+from tests.unit.server.conftest import MakeDesk
+from tests.unit.server.conftest import make_desk as make_desk
+from tests.unit.server.requests.test_api import ROOT, hashed, secured
+from tests.unit.server.test_gateway import Stage, staged
+from tests.unit.state.world import World
+
+RULES = '{"service": {"db": "read", "db-proxy": "read"}, "node_prefix": {"": "read", "secret": "deny"}}'
+EVERYTHING = [("public", "db"), ("secret", "db")]
+
+
+class Remote(There):
+    """Another datacenter that shows everything to this cluster's token."""
+
+    def __init__(self, world: World) -> None:
+        super().__init__()
+        self.world = world
+
+    async def ask(self, body: Body, token: str, budget: float) -> ReadResult:
+        query = expect(Read, body).query
+        self.asked.append((query, token))
+        return ReadResult(1, self.world.value(query))
+
+    async def subscribe(self, query: Query, *, token: str) -> AsyncIterator[View]:  # type: ignore[override]
+        yield View(1, 1, 0, (await self.ask(Read(query), token, 1)).value)
+        await asyncio.Event().wait()
+
+
+@pytest.fixture
+def remote() -> Iterator[Remote]:
+    world = World()
+    services = tuple(c.ServiceDefinition(name, name) for name in ("db", "db-proxy", "payroll-proxy"))
+    details = tuple(c.ServiceDetails(one.id, "connect-proxy", "db", "{}") for one in services[1:])
+    for node in ("public", "secret"):
+        world.done(c.Register(node, "10.0.0.1", services=services, service_details=details))
+    yield Remote(world)
+    world.close()
+
+
+@pytest.fixture
+def stage(make_desk: MakeDesk) -> Iterator[Stage]:
+    desk = secured(make_desk)
+    lending = PutPreparedQuery(
+        str(UUID(int=1)), PreparedQuery("db", "q", datacenters=("dc2",)), secret_hash=hashed("db")
+    )
+    for command in (c.AclPutPolicy("db", RULES), c.AclPutToken("db", hashed("db"), ("db",)), lending):
+        desk.answer(write(command), token=ROOT)
+    for one in staged(desk):
+        one.joined(token=ROOT).heard()
+        yield one
+
+
+async def instances(stage: Stage, remote: Remote, body: Read, token: str, prepared: str = "") -> list[tuple[str, str]]:
+    """Pass a request through the server and the gateway, and return the nodes and services."""
+    stage.desk.ask(elsewhere("dc2", body, "db", prepared), token=token)
+    ours, theirs = map(Pipe, socket.socketpair())
+    answers = LastAnswers(None)
+    gateway = Gateway(theirs, answers)
+    gateway._lines["dc2"] = remote  # type: ignore[assignment]
+    try:
+        reply = expect(ReadResult, await gateway._reply(expect(g.Ask, *stage.children[-1].heard())))
+    finally:
+        answers.leave(remote)  # type: ignore[arg-type]
+        asyncio.get_running_loop().remove_reader(theirs.poll_target)
+        ours.close()
+        theirs.close()
+    health = msgspec.msgpack.decode(msgspec.msgpack.encode(reply.value), type=Health)
+    return [(one.node.node, one.service.service.name) for one in health.entries]
+
+
+@pytest.mark.parametrize("consistency", ["default", "stale"])
+async def test_failover_applies_the_rules_of_the_caller_or_the_lent_token(
+    stage: Stage, remote: Remote, consistency: Consistency
+) -> None:
+    plain, proxies = Read(ServiceHealth("db"), consistency), Read(ServiceHealth("db", mesh=True), consistency)
+    assert await instances(stage, remote, plain, "db") == [("public", "db")]
+    assert await instances(stage, remote, plain, "", prepared="q") == [("public", "db")]
+    assert await instances(stage, remote, proxies, "db") == [("public", "db-proxy")]
+    assert await instances(stage, remote, plain, ROOT) == EVERYTHING
+
+
+async def test_filtered_failover_has_no_pages(stage: Stage, remote: Remote) -> None:
+    await instances(stage, remote, Read(ServiceHealth("db", after="secret")), "db")
+    assert [query for query, _ in remote.asked] == [ServiceHealth("db")]
+
+
+async def test_cache_counts_the_bytes_of_queries() -> None:
+    answers, there = LastAnswers(None), There()
+    for number in range(12):
+        body = Read(ListChecks(ids=(f"{number}" + "x" * 1_000_000,)), "stale")
+        reading = asyncio.ensure_future(read(answers, there, body))
+        await there.say(view(1))
+        await reading
+    assert len(answers._kept) * 1_000_000 <= stale_cache.MOST_BYTES / 4
+    answers.leave(there)  # type: ignore[arg-type]

@@ -1,0 +1,219 @@
+"""What the gateway keeps of the answers of other datacenters: shared, with an age, bounded, and over a restart."""
+
+import asyncio
+from collections.abc import AsyncGenerator
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+
+from coordd.errors import CoorddError, DeniedError, NoPathError
+from coordd.gateway import stale_cache as module
+from coordd.gateway.stale_cache import LastAnswers
+from coordd.messages import gateway as g
+from coordd.messages.client import Read, ReadResult, View
+from coordd.messages.command import Register, ServiceDefinition
+from coordd.messages.prepared_query import PreparedQuery
+from coordd.messages.query import KvGet, KvPair, KvPairs, Query, ServiceHealth
+from tests.unit.state.world import World
+
+READ = Read(KvGet("a"), "stale")
+
+
+def view(index: int, value: bytes = b"1") -> View:
+    return View(1, index, 0, KvPairs((KvPair("a", value, 0, 1, index, 0, 1),)))
+
+
+class There:
+    """A line whose other end the test plays."""
+
+    def __init__(self) -> None:
+        self.joined = g.Joined("dc2", "c2", (), "")
+        self.up = True
+        self.silence = 0.0
+        self.client = self
+        self.asked: list[tuple[Query, str]] = []
+        self.views: list[asyncio.Queue[View | CoorddError]] = []
+
+    async def subscribe(self, query: Query, *, token: str) -> AsyncGenerator[View]:
+        self.asked.append((query, token))
+        queue: asyncio.Queue[View | CoorddError] = asyncio.Queue()
+        self.views.append(queue)
+        while True:
+            one = await queue.get()
+            if isinstance(one, CoorddError):
+                raise one
+            yield one
+
+    async def settled(self, budget: float) -> None:
+        pass
+
+    async def unless_cut(self, reply: "asyncio.Future[Any]", *, has_effect: bool) -> Any:
+        return await reply
+
+    async def say(self, one: View | CoorddError, number: int = -1) -> None:
+        await rounds()
+        self.views[number].put_nowait(one)
+        await rounds()
+
+    def cut(self, silence: float) -> None:
+        self.up, self.silence = False, silence
+
+
+async def rounds() -> None:
+    """Let everything run that does not wait."""
+    for _ in range(5):
+        await asyncio.sleep(0)
+
+
+async def read(answers: LastAnswers, there: There, body: Read = READ, token: str = "t") -> ReadResult:
+    return await answers.read(there, body, token, 10)
+
+
+def value(found: ReadResult) -> bytes:
+    return msgspec.msgpack.decode(found.value, type=KvPairs).pairs[0].value
+
+
+async def test_many_callers_share_one_subscription_and_none_sees_that_of_another_token() -> None:
+    answers, there = LastAnswers(None), There()
+    first = asyncio.gather(*(read(answers, there) for _ in range(10)))
+    await there.say(view(5))
+    assert {(found.index, found.age_ms, value(found)) for found in await first} == {(5, 0, b"1")}
+    assert there.asked == [(READ.query, "t")]
+    other = asyncio.ensure_future(read(answers, there, token="other"))
+    await asyncio.sleep(0)
+    await there.say(DeniedError("no"), 1)
+    with pytest.raises(DeniedError):
+        await other
+    assert value(await read(answers, there)) == b"1"
+
+
+async def test_only_what_a_prepared_query_chooses_is_passed_on() -> None:
+    world, answers, there = World(), LastAnswers(None), There()
+    services = tuple(ServiceDefinition(tag, "web", (tag,)) for tag in ("blue", "green"))
+    world.done(Register("n1", "10.2.0.1", services=services))
+    query = ServiceHealth("web")
+    asked = asyncio.ensure_future(answers.read(there, Read(query), "t", 10, PreparedQuery("web", tags=("blue",))))
+    await there.say(View(1, 5, 0, world.value(query)))
+    found = (await asked).value
+    assert [entry.service.service.id for entry in found.entries] == ["blue"]
+    world.close()
+
+
+async def test_while_the_line_is_cut_an_answer_tells_its_age() -> None:
+    answers, there = LastAnswers(None), There()
+    asked = asyncio.ensure_future(read(answers, there))
+    await there.say(view(5))
+    await asked
+    there.cut(42)
+    found = await read(answers, there)
+    assert (found.age_ms, found.known_leader) == (42_000, False)
+    with pytest.raises(NoPathError):
+        await read(answers, there, Read(KvGet("other"), "stale"))
+
+
+async def test_who_waits_for_a_change_is_told_of_it_or_that_there_was_none() -> None:
+    answers, there = LastAnswers(None), There()
+    waiting = asyncio.ensure_future(read(answers, there, Read(KvGet("a"), "stale", index=5, wait_ms=9_000)))
+    await there.say(view(5))
+    assert not waiting.done()
+    await there.say(view(6, b"2"))
+    assert value(await waiting) == b"2"
+    assert (await read(answers, there, Read(KvGet("a"), "stale", index=6, wait_ms=10))).index == 6
+
+
+async def test_answers_serve_after_a_restart_until_there_is_news(tmp_path: Path) -> None:
+    path, there = tmp_path / "answers", There()
+    answers = LastAnswers(path)
+    asked = asyncio.ensure_future(read(answers, there))
+    await there.say(view(5))
+    await asked
+    there.cut(100)
+    answers.save()
+    assert path.stat().st_mode & 0o777 == 0o600
+    for _ in range(2):  # also after a second one in which nobody has asked
+        answers, there = LastAnswers(path), There()
+        answers._is_dirty = True
+        answers.save()
+    there.cut(1)
+    found = await read(answers, there)
+    assert value(found) == b"1"
+    assert 100_000 <= found.age_ms < 200_000
+    with pytest.raises(NoPathError):
+        await read(answers, there, token="another")
+    there.up = True
+    await there.say(view(7, b"new"), 0)
+    found = await read(answers, there)
+    assert (value(found), found.age_ms // 1000) == (b"new", 1)  # as the line of the test says
+    path.write_bytes(b"\xc1 damaged")
+    assert LastAnswers(path)._old == {}
+
+
+async def test_a_token_that_was_deleted_sees_nothing_from_before_a_restart(tmp_path: Path) -> None:
+    answers, there = LastAnswers(tmp_path / "answers"), There()
+    await told(answers, there, "a", "t")
+    answers.save()
+    answers = LastAnswers(tmp_path / "answers")
+    asked = asyncio.ensure_future(read(answers, there))
+    await there.say(DeniedError("no such token"))
+    with pytest.raises(DeniedError):
+        await asked
+    there.cut(1)
+    with pytest.raises(NoPathError):  # nor later
+        await read(answers, there)
+
+
+async def told(answers: LastAnswers, there: There, key: str, token: str, size: int = 1) -> None:
+    """Ask for a key. Size 0: there is none."""
+    asked = asyncio.ensure_future(read(answers, there, Read(KvGet(key), "stale"), token))
+    await there.say(view(5, bytes(size)) if size else View(1, 5, 0, KvPairs(())))
+    await asked
+
+
+@pytest.mark.parametrize(("token", "size"), [("", 0), ("", 100), ("t", 0)], ids=str)
+async def test_made_up_names_push_out_no_answer_of_others(
+    monkeypatch: pytest.MonkeyPatch, token: str, size: int
+) -> None:
+    monkeypatch.setattr(module, "MOST_BYTES", 64 * 10_000)
+    answers, there = LastAnswers(None), There()
+    await told(answers, there, "known", "t")
+    for number in range(100):
+        await told(answers, there, f"made up {number}", token, size)
+    assert len(answers._kept) < 25
+    there.cut(7)
+    assert (await read(answers, there, Read(KvGet("known"), "stale"))).age_ms == 7_000
+    for number in range(100):  # what was never answered leaves nothing behind
+        with pytest.raises(NoPathError):
+            await read(answers, there, Read(KvGet(f"other {number}"), "stale"), token)
+    assert value(await read(answers, there, Read(KvGet("known"), "stale"))) == bytes(1)
+
+
+async def test_who_waits_for_many_services_to_come_is_told_of_each(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "MOST_BYTES", 64 * 10_000)
+    answers, there = LastAnswers(None), There()
+    waits = [Read(KvGet(str(number)), "stale", index=5, wait_ms=60_000) for number in range(100)]
+    asked = [asyncio.ensure_future(read(answers, there, one)) for one in waits]
+    for number in range(100):
+        await there.say(View(1, 5, 0, KvPairs(())), number)
+    for number in range(100):
+        await there.say(view(6), number)
+    assert {one.index for one in await asyncio.gather(*asked)} == {6}
+    assert len(answers._kept) < 25
+
+
+async def test_answers_are_bounded_and_end_when_nobody_uses_them(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "MOST_BYTES", 64 * 10_000)
+    answers, there = LastAnswers(None), There()
+    for number in range(200):
+        await told(answers, there, f"key {number}", f"token {number % 9}")
+    assert 70 < len(answers._kept) < 80
+    await there.say(view(6, bytes(10**6)))  # the last one grows
+    assert answers._places.taken <= module.MOST_BYTES
+    monkeypatch.setattr(module, "_UNUSED_SECONDS", -1.0)
+    there.up = False
+    answers.tick()
+    assert answers._kept  # they could not be fetched again
+    there.up = True
+    answers.tick()
+    assert (len(answers._kept), answers._places.taken) == (0, 0)

@@ -1,0 +1,70 @@
+"""Limits of a container, from files as both versions of control groups have them."""
+
+from pathlib import Path
+
+import psutil
+import pytest
+
+from coordd.processes.cgroup import Memory, memory, own_limit, processors
+
+MIB = 1 << 20
+SECOND = {
+    "memory.max": "268435456\n",
+    "memory.current": f"{200 * MIB}\n",
+    "memory.stat": f"anon 1\ninactive_file {72 * MIB}\n",
+    "cpu.max": "50000 100000\n",
+}
+FIRST = {
+    "memory/memory.limit_in_bytes": "268435456\n",
+    "memory/memory.usage_in_bytes": f"{200 * MIB}\n",
+    "memory/memory.stat": f"cache 1\ninactive_file {72 * MIB}\ntotal_inactive_file {72 * MIB}\n",
+    "cpu/cpu.cfs_quota_us": "50000\n",
+    "cpu/cpu.cfs_period_us": "100000\n",
+}
+
+
+def write(folder: Path, files: dict[str, str]) -> Path:
+    for name, text in files.items():
+        (folder / name).parent.mkdir(exist_ok=True)
+        (folder / name).write_text(text)
+    return folder
+
+
+def test_the_limit_of_a_unit_or_of_its_slice_counts(tmp_path: Path) -> None:
+    """`MemoryMax=` stands in the unit's own group."""
+    groups, unit = tmp_path / "groups", tmp_path / "system.slice" / "coordd.service"
+    old = tmp_path / "memory" / "system.slice"
+    unit.mkdir(parents=True)
+    old.mkdir(parents=True)
+    groups.write_text("9:name=systemd:/\n0::/system.slice/coordd.service\n")
+    assert own_limit(tmp_path, groups) is None
+    (unit / "memory.max").write_text("max\n")
+    (unit.parent / "memory.max").write_text(f"{512 * MIB}\n")
+    assert own_limit(tmp_path, groups) == 512 * MIB
+    (unit / "memory.max").write_text(f"{64 * MIB}\n")
+    assert own_limit(tmp_path, groups) == 64 * MIB
+    groups.write_text("4:cpu,memory:/system.slice\n1:cpu:/\n0::/\n")
+    (old / "memory.limit_in_bytes").write_text(f"{32 * MIB}\n")
+    assert own_limit(tmp_path, groups) == 32 * MIB
+
+
+@pytest.mark.parametrize("files", [FIRST, SECOND])
+def test_a_containers_limits_count(tmp_path: Path, files: dict[str, str]) -> None:
+    write(tmp_path, files)
+    assert memory(tmp_path) == Memory(256 * MIB, 128 * MIB)
+    assert memory(tmp_path).percent == 50.0
+    assert processors(tmp_path) == 0.5
+
+
+@pytest.mark.parametrize(
+    "files",
+    [
+        {},
+        {"memory.max": "max\n", "cpu.max": "max 100000\n"},
+        {"memory/memory.limit_in_bytes": "9223372036854771712\n", "cpu/cpu.cfs_quota_us": "-1\n"},
+    ],
+)
+def test_without_limits_the_machines_count(tmp_path: Path, files: dict[str, str]) -> None:
+    write(tmp_path, files)
+    assert memory(tmp_path).total == psutil.virtual_memory().total
+    assert processors(tmp_path) == psutil.cpu_count()

@@ -1,0 +1,89 @@
+"""Where a program keeps its data, and that others are kept out: on a volume as Kubernetes makes it, too."""
+
+import os
+from pathlib import Path
+
+import pytest
+
+from coordd.processes.data_dir import AGENT, SERVER, close_to_others, find_data
+
+SERVICE = 8310
+
+
+@pytest.fixture
+def volume(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """A new one, ext4, which belongs to another user than that of the service."""
+    monkeypatch.setattr(os, "geteuid", lambda: SERVICE)
+    (tmp_path / "data" / "lost+found").mkdir(parents=True)
+    return tmp_path / "data"
+
+
+@pytest.mark.parametrize("mode", [0o2775, 0o777])
+def test_in_a_volume_of_another_user_the_data_get_a_folder_of_their_own(volume: Path, mode: int) -> None:
+    volume.chmod(mode)
+    assert find_data(volume, SERVER) == volume / "server"
+    assert find_data(volume / "server", SERVER) == volume / "server"
+    assert find_data(volume, AGENT) == volume / "agent"
+    assert close_to_others(volume, SERVER) == "all users", "it can't be closed, so nothing secret is kept in it"
+
+
+def test_a_folder_of_another_user_is_used_if_only_the_service_can_look_into_it(
+    volume: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    volume.chmod(0o2770)
+    monkeypatch.setattr(os, "getgroups", lambda: [volume.stat().st_gid])
+    assert close_to_others(volume, SERVER) == ""
+    assert volume.stat().st_mode & 0o7777 == 0o2770
+
+
+def test_data_that_are_there_stay_where_they_are(volume: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (volume / "server").mkdir()
+    (volume / "server" / "raft.db").touch()
+    with monkeypatch.context() as as_owner:
+        as_owner.undo()
+        assert find_data(volume, SERVER) == volume / "server", "for whoever repairs it as root"
+    (volume / "identity.json").touch()
+    assert find_data(volume, SERVER) == volume
+
+
+def test_nothing_begins_anew_beside_data_that_can_not_be_seen(volume: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """As after a change of the service's user."""
+
+    def look(path: Path) -> bool:
+        if path.parent.name == "server":
+            raise PermissionError
+        return path.exists()
+
+    monkeypatch.setattr("coordd.processes.data_dir.exists", look)
+    assert find_data(volume, SERVER) == volume / "server"
+
+
+def test_root_uses_the_folder_that_is_named(volume: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The user of the service would not find what root has put into a folder of its own."""
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    assert find_data(volume, SERVER) == volume
+
+
+def test_a_folder_of_its_own_is_used_itself(tmp_path: Path) -> None:
+    assert find_data(tmp_path, SERVER) == tmp_path
+    assert find_data(tmp_path / "missing", SERVER) == tmp_path / "missing"
+
+
+def test_what_was_opened_to_a_group_is_closed_again(tmp_path: Path) -> None:
+    folder = tmp_path / "server"
+    (folder / "lost+found").mkdir(parents=True)
+    files = [folder / name for name in SERVER.files]
+    for file in files:
+        file.touch()
+        file.chmod(0o660)
+    folder.chmod(0o2770)
+    assert close_to_others(folder, SERVER) == ""
+    assert folder.stat().st_mode & 0o7777 == 0o700
+    assert {file.stat().st_mode & 0o7777 for file in files} == {0o600}
+
+
+def test_a_folder_for_other_things_stays_open(tmp_path: Path) -> None:
+    (tmp_path / "letters").touch()
+    tmp_path.chmod(0o755)
+    assert close_to_others(tmp_path, SERVER) == "all users"
+    assert tmp_path.stat().st_mode & 0o7777 == 0o755

@@ -1,0 +1,44 @@
+"""What a service manager is told: read from a socket as systemd does."""
+
+import os
+import socket
+import time
+from pathlib import Path
+
+import pytest
+
+from coordd.processes.sd_notify import ServiceManager
+
+
+def test_it_is_told_of_start_reload_life_and_end(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    now = 1000.0
+    monkeypatch.setattr(time, "monotonic", lambda: now)
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as heard:
+        heard.bind(str(tmp_path / "notify"))
+        heard.settimeout(60)
+        environment = {"NOTIFY_SOCKET": str(tmp_path / "notify"), "WATCHDOG_USEC": "300000"}
+        manager = ServiceManager(environment)
+        assert environment == {}, "programs that are started must not speak for this one"
+        assert manager.interval == pytest.approx(0.1)
+        manager.ready()
+        assert heard.recv(100).startswith(b"READY=1\n")
+        for _ in range(3):
+            manager.alive()
+        manager.stopping()
+        assert [heard.recv(100), heard.recv(100)] == [b"WATCHDOG=1", b"STOPPING=1"]
+        now += manager.interval
+        manager.alive()
+        assert heard.recv(100) == b"WATCHDOG=1"
+        manager.reloading()
+        assert heard.recv(100).startswith(b"RELOADING=1\nMONOTONIC_USEC=")
+
+
+@pytest.mark.parametrize(
+    "environment", [{}, {"NOTIFY_SOCKET": "/no/such"}, {"WATCHDOG_USEC": "300000", "WATCHDOG_PID": str(os.getppid())}]
+)
+def test_without_a_manager_nothing_happens(environment: dict[str, str]) -> None:
+    manager = ServiceManager(environment)
+    assert manager.interval == 0
+    manager.ready()
+    manager.alive()
+    manager.stopping()

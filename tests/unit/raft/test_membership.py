@@ -1,0 +1,1042 @@
+"""Rules F of the core (rules 65-77): one change at a time, joint majorities, learners first, nobody left behind."""
+
+import msgspec
+import pytest
+
+from coordd.messages.entry import encode_configuration
+from coordd.messages.peer import AppendEntries, Heartbeat, RequestVote, TimeoutNow
+from coordd.raft import events, membership
+from coordd.raft.output import Accepted, Output, Refusal, Role
+from coordd.raft.progress import FULL
+from coordd.raft.settings import RaftSettings
+from coordd.types import Configuration, LogSlice, Member, ServerId
+from tests.unit.raft.builders import accepted, beat_answered, grant
+from tests.unit.raft.cluster import Cluster, Server, configuration, member, ready, sid, with_leader
+
+T = 0.3
+
+
+def change(cluster: Cluster, wanted: events.Change, leader: str = "a", *, force: bool = False) -> Output:
+    return cluster.step(leader, events.ChangeRequested(wanted, force))
+
+
+def add(name: str, *, promote: bool = False, replaces: str | None = None) -> events.AddServer:
+    old = sid(replaces) if replaces else None
+    return events.AddServer(member(name, voter=False, promote=promote), old)
+
+
+def remove(*names: str) -> events.RemoveServers:
+    return events.RemoveServers(tuple(map(sid, names)))
+
+
+def promote(name: str) -> events.PromoteServer:
+    return events.PromoteServer(sid(name))
+
+
+def move(name: str, raft: str = "10.9.9.9:1", client: str = "10.9.9.9:2") -> events.MoveServer:
+    return events.MoveServer(sid(name), raft, client)
+
+
+def voters(server: Server) -> str:
+    assert server.replica.configuration is not None
+    return "".join(server.replica.configuration.voters)
+
+
+def members(server: Server) -> str:
+    assert server.replica.configuration is not None
+    return "".join(m.id for m in server.replica.configuration.members)
+
+
+def joint(server: Server) -> bool:
+    return server.replica.configuration is not None and server.replica.configuration.joint
+
+
+# --- the next configuration, pure -------------------------------------------------------------------------------------
+
+ABC = configuration("abc")
+ABCD = configuration("abc", "d")
+
+
+def changed(known: Configuration, asked: events.Change) -> Configuration:
+    found = membership.changed(known, asked)
+    assert isinstance(found, Configuration), found
+    return found
+
+
+def names(found: Configuration) -> tuple[str, str, str, str]:
+    """voters, learners, outgoing, leaving"""
+    learners = "".join(m.id for m in found.members if not m.voter)
+    return "".join(found.voters), learners, "".join(found.outgoing), "".join(found.leaving)
+
+
+D_FOR_C, C_FOR_D = add("d", promote=True, replaces="c"), add("c", promote=True, replaces="d")
+C, E, F_FOR_A = add("c", promote=True), add("e", promote=True), add("f", promote=True, replaces="a")
+NEXT = {
+    "joins as a learner": ([events.AddServer(member("d", voter=True))], "", ("abc", "d", "", ""), "abc"),
+    "several leave together": ([add("d"), remove("b", "d", "a")], "", ("c", "abd", "abc", "abd"), "c"),
+    "learners leave in one step": ([add("d"), add("e"), remove("d", "e")], "", ("abc", "", "", ""), "abc"),
+    "a learner is replaced at once": ([add("d"), add("e", replaces="d")], "", ("abc", "e", "", ""), "abc"),
+    "a voter is replaced": ([D_FOR_C], "d", ("abd", "c", "abc", "c"), "abd"),
+    "and its successor": ([D_FOR_C, add("e", promote=True, replaces="d")], "e", ("abe", "c", "abc", "c"), "abe"),
+    "the voter is gone before": ([D_FOR_C, remove("c")], "d", ("abd", "", "ab", ""), "abd"),
+    "and is back": ([D_FOR_C, remove("c"), C], "cd", ("abd", "c", "ab", "c"), "abd"),
+    "in the place of its successor": ([D_FOR_C, remove("c"), C_FOR_D], "c", ("abc", "", "ab", ""), "abc"),
+    "several are ready together": ([D_FOR_C, E, F_FOR_A], "def", ("bdef", "ac", "abc", "ac"), "bdef"),
+    "some are ready": ([D_FOR_C, E, F_FOR_A], "ef", ("bcef", "ad", "abc", "a"), "bcef"),
+}
+
+
+@pytest.mark.parametrize(("changes", "ready", "begun", "left"), NEXT.values(), ids=NEXT)
+def test_the_next_configuration(
+    changes: list[events.Change], ready: str, begun: tuple[str, str, str, str], left: str
+) -> None:
+    """Changes of abc, each of them ended before the next, and then the promotion of all who are ready."""
+    known = found = ABC
+    for asked in changes:
+        found = changed(known, asked)
+        known = membership.end_joint(found) if found.joint else found
+    if ready:
+        found = membership.begin_promotion(known, [sid(name) for name in ready])
+    assert names(found) == begun
+    assert "".join((membership.end_joint(found) if found.joint else found).voters) == left
+
+
+def test_rule_69_a_voter_is_a_learner_before_it_is_gone() -> None:
+    begun = changed(ABC, remove("c"))
+    assert names(begun) == ("ab", "c", "abc", "c")
+    assert names(membership.end_joint(begun)) == ("ab", "", "", "")
+
+
+def test_a_promotion_is_marked_first_and_then_begun() -> None:
+    marked = changed(ABCD, promote("d"))
+    assert names(marked) == ("abc", "d", "", "")
+    begun = membership.begin_promotion(marked, [sid("d")])
+    assert names(begun) == ("abcd", "", "abc", "")
+    assert begun.member(sid("d")) == member("d")
+    assert names(membership.end_joint(begun)) == ("abcd", "", "", "")
+
+
+def test_rule_75_a_new_life_of_a_server_replaces_the_old_one_under_the_same_name() -> None:
+    def life(n: int, *, voter: bool) -> Member:
+        return msgspec.structs.replace(member("x", voter=voter), id=ServerId(f"x#{n}"))
+
+    old = Configuration("id", "test", (member("a"), life(1, voter=True)))
+    assert membership.changed(old, events.AddServer(life(2, voter=False))) is Refusal.ALREADY_MEMBER
+    added = changed(old, events.AddServer(life(2, voter=False), ServerId("x#1")))
+    assert [m.id for m in added.members] == ["a", "x#1", "x#2"]
+    third = changed(added, events.AddServer(life(3, voter=False), ServerId("x#2")))
+    assert [(m.id, m.replaces) for m in third.members] == [("a", None), ("x#1", None), ("x#3", "x#1")]
+
+
+def standing_by(name: str) -> events.AddServer:
+    return events.AddServer(msgspec.structs.replace(member(name, voter=False), standby=True))
+
+
+def test_a_standby_and_a_voter_change_places_in_one_joint_change() -> None:
+    known = changed(ABC, standing_by("d"))
+    begun = changed(known, events.ReplaceVoter(sid("c"), sid("d")))
+    assert names(begun) == ("abd", "c", "abc", "")
+    ended = membership.end_joint(begun)
+    assert names(ended) == ("abd", "c", "", "")
+    assert [m.id for m in ended.members if m.standby] == ["c"]
+
+
+def test_a_change_of_key_changes_the_keys_of_one_member_and_nothing_else() -> None:
+    """First the next key is announced beside the old one, then it takes that one's place."""
+    old = ABC.member(sid("b"))
+    assert old is not None
+    announced = changed(ABC, events.ChangeKey(old.id, old.public_key, "n" * 40))
+    assert announced.member(old.id) == msgspec.structs.replace(old, next_key="n" * 40)
+    completed = changed(announced, events.ChangeKey(old.id, "n" * 40))
+    assert completed.member(old.id) == msgspec.structs.replace(old, public_key="n" * 40)
+    for found in (announced, completed):
+        assert [m for m in found.members if m.id != old.id] == [m for m in ABC.members if m.id != old.id]
+        assert (found.voters, found.joint) == (ABC.voters, False)
+
+
+@pytest.mark.parametrize(
+    ("asked", "refusal"),
+    [
+        (events.ReplaceVoter(sid("c"), sid("d")), Refusal.NO_STANDBY),
+        (events.ReplaceVoter(sid("c"), sid("z")), Refusal.NO_STANDBY),
+        (events.ReplaceVoter(sid("d"), sid("d")), Refusal.UNKNOWN_SERVER),
+        (events.ReplaceVoter(sid("z"), sid("d")), Refusal.UNKNOWN_SERVER),
+        (add("a"), Refusal.ALREADY_MEMBER),
+        (add("e", replaces="z"), Refusal.UNKNOWN_SERVER),
+        (remove("z"), Refusal.UNKNOWN_SERVER),
+        (remove("b", "z"), Refusal.UNKNOWN_SERVER),
+        (promote("z"), Refusal.UNKNOWN_SERVER),
+        (promote("a"), Refusal.ALREADY_MEMBER),
+        (move("z"), Refusal.UNKNOWN_SERVER),
+        (events.ChangeKey(sid("z"), "k" * 40), Refusal.UNKNOWN_SERVER),
+    ],
+)
+def test_changes_that_make_no_sense_are_refused(asked: events.Change, refusal: Refusal) -> None:
+    assert membership.changed(ABCD, asked) is refusal
+
+
+def test_rule_77_the_last_voter_cannot_be_removed() -> None:
+    assert membership.changed(configuration("a", "b"), remove("a")) is Refusal.LAST_VOTER
+    assert membership.changed(ABCD, remove("a", "b", "c")) is Refusal.LAST_VOTER
+
+
+# --- when a change may begin (rules 65, 71) ---------------------------------------------------------------------------
+
+
+def test_only_a_leader_changes_the_membership() -> None:
+    cluster, _ = with_leader()
+    assert change(cluster, add("d"), "b").change is Refusal.NOT_LEADER
+
+
+def test_a_change_that_makes_no_sense_is_not_appended() -> None:
+    cluster, leader = with_leader()
+    last = leader.replica.log.last
+    assert change(cluster, remove("z")).change is Refusal.UNKNOWN_SERVER
+    assert leader.replica.log.last == last
+
+
+def test_rule_65_not_before_an_entry_of_the_own_term_is_committed() -> None:
+    """Ongaro's bug of 2015."""
+    cluster = Cluster()
+    cluster.lead("a")
+    assert change(cluster, add("d")).change is Refusal.NOT_READY
+    cluster.settle()
+    assert change(cluster, add("d")).change == Accepted(2, 1, 1)
+
+
+def test_rule_65_one_change_at_a_time() -> None:
+    cluster, leader = with_leader()
+    change(cluster, add("d"))
+    assert change(cluster, add("e")).change is Refusal.CHANGE_PENDING
+    cluster.settle()
+    assert isinstance(change(cluster, add("e")).change, Accepted)
+    cluster.settle()
+    change(cluster, remove("c"))
+    cluster.persist("a")
+    for name in "bc":
+        cluster.receive(accepted(cluster, "a", name, 4))
+    assert joint(leader) is False or change(cluster, add("f")).change is Refusal.CHANGE_PENDING
+
+
+def test_rule_67_a_joint_configuration_is_not_ended_by_the_commit_of_an_earlier_entry() -> None:
+    cluster, leader = with_leader()
+    cluster.propose("a", "x")
+    change(cluster, remove("c"))
+    last = leader.replica.log.last
+    cluster.persist("a")
+    for name in "bc":
+        cluster.receive(accepted(cluster, "a", name, last - 1))
+    assert (leader.replica.log.commit, leader.replica.log.last) == (last - 1, last)
+    assert joint(leader)
+
+
+def test_rule_65_none_while_a_joint_configuration_is_under_way() -> None:
+    cluster, leader = with_leader()
+    change(cluster, remove("c"))
+    assert joint(leader)
+    assert change(cluster, add("d")).change is Refusal.CHANGE_PENDING
+
+
+def test_no_change_while_leadership_is_handed_over() -> None:
+    cluster, _ = with_leader()
+    cluster.propose("a", "x")
+    cluster.step("a", events.TransferRequested(sid("b")))
+    assert change(cluster, add("d")).change is Refusal.TRANSFERRING
+
+
+def test_rule_71_a_removal_that_would_cost_the_quorum_is_refused_unless_forced() -> None:
+    cluster, _ = with_leader(tuple("abcd"))
+    cluster.isolate("d")
+    cluster.run(2 * T)
+    assert change(cluster, remove("d")).change != Refusal.WOULD_LOSE_QUORUM
+    cluster.settle()
+    assert voters(cluster["a"]) == "abc"
+    cluster, _ = with_leader()
+    cluster.isolate("c")
+    cluster.run(2 * T)
+    assert change(cluster, remove("b")).change is Refusal.WOULD_LOSE_QUORUM
+    assert isinstance(change(cluster, remove("b"), force=True).change, Accepted)
+
+
+@pytest.mark.parametrize(("full", "removed", "refused"), [("c", "b", True), ("c", "c", False), ("bc", "b", False)])
+def test_rule_71_a_majority_with_space_is_not_changed_for_one_without(full: str, removed: str, refused: bool) -> None:
+    """Whose disk is full answers heartbeats, and still no write would be taken. Where none is taken anyhow, nothing is lost."""
+    cluster = Cluster()
+    leading = ready(cluster).replica.leading
+    assert leading is not None
+    for name in full:
+        leading.peers[sid(name)].priority = FULL
+    assert (change(cluster, remove(removed)).change is Refusal.WOULD_LOSE_QUORUM) is refused
+
+
+def test_rule_71_several_removals_are_judged_by_what_is_left() -> None:
+    cluster, _ = with_leader(tuple("abcde"))
+    cluster.isolate("d", "e")
+    cluster.run(2 * T)
+    assert change(cluster, remove("b", "c")).change is Refusal.WOULD_LOSE_QUORUM, "a alone of ade"
+    assert change(cluster, remove("c", "d")).change is not Refusal.WOULD_LOSE_QUORUM, "a and b of abe"
+
+
+def test_rule_71_a_leader_that_has_not_heard_everybody_yet_says_so_in_place_of_judging_their_health() -> None:
+    cluster = Cluster()
+    cluster.isolate("c")
+    leader = cluster.elect("a")
+    assert leader.replica.log.commit == 1
+    assert change(cluster, remove("b")).change is Refusal.UNHEARD
+    cluster.run(2 * T)
+    assert change(cluster, remove("b")).change is Refusal.WOULD_LOSE_QUORUM
+    cluster = Cluster()
+    cluster.elect("a")
+    assert isinstance(change(cluster, remove("b")).change, Accepted)
+
+
+def test_a_dead_voter_and_a_standby_change_places_once_that_one_has_caught_up() -> None:
+    cluster, leader = with_leader()
+    cluster.add("d", empty=True)
+    cluster.isolate("d")
+    change(cluster, standing_by("d"))
+    cluster.settle()
+    cluster.run(2 * T)
+    assert change(cluster, events.ReplaceVoter(sid("c"), sid("d"))).change is Refusal.NO_STANDBY
+    cluster.heal()
+    cluster.run(4 * T)
+    cluster.isolate("c")
+    cluster.run(2 * T)
+    assert isinstance(change(cluster, events.ReplaceVoter(sid("c"), sid("d"))).change, Accepted)
+    cluster.settle()
+    assert (voters(leader), members(leader), joint(leader)) == ("abd", "abcd", False)
+    cluster.heal()
+    cluster.run(2 * T)
+    assert voters(cluster["c"]) == "abd"
+    assert isinstance(change(cluster, events.ReplaceVoter(sid("b"), sid("c"))).change, Accepted)
+
+
+def test_a_leader_that_becomes_a_standby_resigns() -> None:
+    cluster, _ = with_leader()
+    cluster.add("d", empty=True)
+    change(cluster, standing_by("d"))
+    cluster.settle()
+    cluster.run(4 * T)
+    assert isinstance(change(cluster, events.ReplaceVoter(sid("a"), sid("d"))).change, Accepted)
+    cluster.settle()
+    cluster.run(4 * T)
+    assert cluster["a"].replica.role is Role.FOLLOWER
+    assert [server.replica.role for server in cluster.servers.values()].count(Role.LEADER) == 1
+    assert voters(cluster["a"]) == "bcd"
+
+
+# --- other addresses (rule 78) ----------------------------------------------------------------------------------------
+
+
+def test_rule_78_a_move_changes_the_addresses_and_nothing_else() -> None:
+    moved = changed(ABCD, move("b"))
+    old, new = ABCD.member(sid("b")), moved.member(sid("b"))
+    assert old is not None
+    assert new == msgspec.structs.replace(old, raft_address="10.9.9.9:1", client_address="10.9.9.9:2")
+    assert [m for m in moved.members if m.id != "b"] == [m for m in ABCD.members if m.id != "b"]
+    assert (moved.voters, moved.joint) == (ABCD.voters, False)
+
+
+def test_rule_78_a_move_is_a_change_like_others() -> None:
+    cluster, leader = with_leader()
+    assert isinstance(change(cluster, move("b")).change, Accepted)
+    assert change(cluster, move("c")).change is Refusal.CHANGE_PENDING
+    cluster.settle()
+    for name in ("a", "b", "c"):
+        known = cluster[name].replica.configuration
+        assert known is not None
+        found = known.member(sid("b"))
+        assert found is not None
+        assert found.raft_address == "10.9.9.9:1"
+    assert (members(leader), joint(leader)) == ("abc", False)
+
+
+@pytest.mark.parametrize("moved", ["a", "b"])
+def test_rule_78_a_move_that_might_cost_the_quorum_is_refused_unless_forced(moved: str) -> None:
+    """The new address may be wrong."""
+    cluster, _ = with_leader()
+    cluster.isolate("c")
+    cluster.run(2 * T)
+    assert change(cluster, move(moved)).change is Refusal.WOULD_LOSE_QUORUM
+    assert isinstance(change(cluster, move("c")).change, Accepted)  # nobody counts on it
+    cluster.settle()
+    assert isinstance(change(cluster, move(moved), force=True).change, Accepted)
+
+
+def test_rule_78_a_learner_and_a_single_server_move_freely() -> None:
+    cluster, _ = with_leader(("a",))
+    assert isinstance(change(cluster, move("a")).change, Accepted)
+    cluster, _ = with_leader(("a", "b"), learners=("d",))
+    cluster.isolate("d")
+    cluster.run(2 * T)
+    assert isinstance(change(cluster, move("d")).change, Accepted)
+
+
+# --- in effect when appended (rules 66, 74) ---------------------------------------------------------------------------
+
+
+def test_rule_66_a_configuration_is_in_effect_when_it_is_appended() -> None:
+    cluster, leader = with_leader()
+    output = change(cluster, add("d"))
+    assert (members(leader), output.configuration_changed) == ("abcd", True)
+    assert [m.receiver for m in cluster.sent(AppendEntries)] == ["b", "c", "d"]
+    cluster.deliver(AppendEntries, receiver="b")
+    assert members(cluster["b"]) == "abcd", "on a follower too, committed or not"
+    assert cluster["b"].replica.log.commit == 1
+
+
+def test_rule_66_it_is_rolled_back_when_its_entry_is_replaced() -> None:
+    cluster, leader = with_leader()
+    cluster.isolate("a")
+    change(cluster, remove("c"))
+    cluster.persist("a")
+    assert joint(leader)
+    cluster.elect("b")
+    cluster.heal()
+    cluster.beat("b")
+    cluster.clear_trace()
+    cluster.settle()
+    assert (voters(leader), joint(leader), leader.replica.configuration_index) == ("abc", False, 0)
+    assert any(output.configuration_changed for who, _, output in cluster.trace if who == "a")
+
+
+def test_rule_66_only_the_replaced_configuration_goes() -> None:
+    cluster = Cluster(logs={"a": [1]})
+    first, second = configuration("abc", "d"), configuration("abc", "de")
+    entries = [encode_configuration(first), encode_configuration(second)]
+    cluster.receive(AppendEntries(2, sid("b"), sid("a"), 1, 1, 1, 0, LogSlice(2, entries, ((2, 2),))))
+    assert (members(cluster["a"]), cluster["a"].replica.configuration_index) == ("abcde", 3)
+    assert cluster["a"].replica.configuration_at(2) == (2, first)
+    cluster.receive(AppendEntries(3, sid("c"), sid("a"), 1, 2, 2, 0, LogSlice(3, [b"\0"], ((3, 3),))))
+    assert (members(cluster["a"]), cluster["a"].replica.configuration_index) == ("abcd", 2)
+
+
+def test_rule_74_a_restarted_server_uses_the_last_configuration_of_its_log_committed_or_not() -> None:
+    cluster, leader = with_leader()
+    cluster.isolate("a")
+    change(cluster, add("d"))
+    cluster.persist("a")
+    cluster.crash("a")
+    cluster.restart("a")
+    assert (members(leader), leader.replica.configuration_index, leader.replica.log.commit) == ("abcd", 2, 1)
+
+
+def test_rule_71_a_learner_that_was_started_again_has_to_catch_up_again() -> None:
+    cluster, leader = with_leader(learners=("d",))
+    cluster.run(T)
+    assert leader.progress("d").caught_up
+    change(cluster, promote("d"))
+    cluster.persist("a")
+    for name in "bc":
+        cluster.receive(accepted(cluster, "a", name, 2))
+    cluster.receive(beat_answered(cluster, "a", "d", leader.leading.round, boot=2))
+    cluster.beat("a")
+    assert voters(leader) == "abc"
+
+
+def test_rule_71_a_learner_that_falls_back_to_a_snapshot_has_not_caught_up() -> None:
+    cluster, leader = with_leader(learners=("d",))
+    cluster.run(T)
+    assert leader.progress("d").caught_up
+    cluster.isolate("d")
+    cluster.propose("a", "x", "y")
+    cluster.settle()
+    assert cluster.compact("a", 3) == 3
+    leader.progress("d").next = 2
+    cluster.step("a", events.PeerUnreachable(sid("d")))
+    cluster.heal()
+    cluster.step("a", events.PeerConnected(sid("d")))
+    cluster.network.clear()
+    change(cluster, promote("d"))
+    cluster.persist("a")
+    for name in "bc":
+        cluster.receive(accepted(cluster, "a", name, 4))
+    cluster.receive(beat_answered(cluster, "a", "d", leader.leading.round))
+    cluster.beat("a")
+    assert voters(leader) == "abc"
+
+
+# --- joint majorities (rules 51, 52, 67) ------------------------------------------------------------------------------
+
+
+def in_joint(cluster: Cluster) -> Server:
+    """a leads abcde, f is to replace e: appended, nothing of it acknowledged."""
+    leader = ready(cluster)
+    change(cluster, add("f", promote=True, replaces="e"))
+    if "f" not in cluster.servers:
+        cluster.add("f", empty=True)
+    cluster.settle()
+    while not joint(leader):
+        cluster.beat("a")
+        if not joint(leader):
+            cluster.settle()
+    cluster.drop()
+    return leader
+
+
+def test_rule_67_a_joint_entry_needs_both_majorities() -> None:
+    cluster, leader = with_leader(tuple("ab"))
+    change(cluster, add("f", promote=True, replaces="b"))
+    cluster.add("f", empty=True)
+    cluster.settle()
+    while not joint(leader):
+        cluster.beat("a")
+        if not joint(leader):
+            cluster.settle()
+    cluster.drop()
+    cluster.persist("a")
+    at = leader.replica.configuration_index
+    assert (leader.replica.voter_sets, at) == ((("a", "f"), ("a", "b")), 3)
+    cluster.receive(accepted(cluster, "a", "f", at, boot=1))
+    assert leader.replica.log.commit == at - 1, "a and f are all of the new, but half of the old"
+    cluster.receive(accepted(cluster, "a", "b", at, boot=1))
+    assert leader.replica.log.commit == at
+    assert (joint(leader), voters(leader)) == (False, "af"), "and the end of it is appended at once"
+
+
+def test_rule_67_elections_need_both_majorities() -> None:
+    cluster = Cluster(tuple("abcde"))
+    in_joint(cluster)
+    candidate = cluster["b"]
+    cluster.receive(cluster_append_of(cluster, "a", "b"))
+    assert candidate.replica.voter_sets == (tuple("abcdf"), tuple("abcde"))
+    cluster.stand("b")
+    for name in "ef":
+        cluster.receive(grant(candidate.replica.term, name, "b"))
+    assert candidate.role is Role.CANDIDATE, "b and e are two of abcde, b and f two of abcdf"
+    cluster.receive(grant(candidate.replica.term, "c", "b"))
+    assert cluster.role("b") is Role.LEADER
+
+
+def test_rule_67_reads_and_check_quorum_need_both_majorities() -> None:
+    cluster, leader = with_leader(tuple("ab"))
+    change(cluster, add("f", promote=True))
+    cluster.add("f", empty=True)
+    cluster.settle()
+    cluster.beat("a")
+    if not joint(leader):
+        cluster.settle()
+        cluster.beat("a")
+    cluster.drop()
+    assert leader.replica.voter_sets == (("a", "b", "f"), ("a", "b"))
+    cluster.read("a", 1)
+    cluster.receive(beat_answered(cluster, "a", "f", leader.leading.round))
+    assert leader.reads == {}, "a and f are a majority of abf, not of ab"
+    cluster.receive(beat_answered(cluster, "a", "b", leader.leading.round))
+    assert leader.reads == {1: 2}
+    cluster.isolate("b")
+    for _ in range(7):
+        cluster.beat("a")
+        if leader.role is Role.LEADER:
+            cluster.receive(beat_answered(cluster, "a", "f", leader.leading.round))
+    assert leader.role is not Role.LEADER
+
+
+def test_rule_67_only_a_voter_of_both_halves_can_be_handed_leadership() -> None:
+    cluster = Cluster(tuple("abcde"))
+    in_joint(cluster)
+    for name in "ef":
+        assert cluster.step("a", events.TransferRequested(sid(name))).transfer is Refusal.NO_TARGET
+    assert cluster.step("a", events.TransferRequested(sid("b"))).transfer == "b"
+
+
+def test_rule_67_a_new_leader_ends_what_it_finds_joint() -> None:
+    cluster, _ = with_leader(tuple("abcd"))
+    change(cluster, remove("d"))
+    cluster.deliver(AppendEntries)
+    for name in "bcd":
+        cluster.persist(name)
+    cluster.drop()
+    cluster.crash("a")
+    cluster.run(10 * T)
+    leader = next(s for s in cluster.servers.values() if s.up and s.role is Role.LEADER)
+    assert (voters(leader), joint(leader), members(leader)) == ("abc", False, "abc")
+    assert leader.replica.configuration_index <= leader.replica.log.commit
+
+
+def test_rule_67_the_end_of_a_joint_change_is_not_refused_for_size() -> None:
+    settings = msgspec.structs.replace(Cluster().settings, max_uncommitted_bytes=10)
+    cluster, leader = with_leader(settings=settings)
+    change(cluster, remove("c"))
+    cluster.settle()
+    assert (voters(leader), joint(leader)) == ("ab", False)
+
+
+def test_rule_51_what_the_smaller_quorum_has_is_committed_at_once() -> None:
+    """The removal of c is itself what lets the entries before it commit with b alone."""
+    cluster, leader = with_leader(tuple("abcd"))
+    cluster.isolate("c", "d")
+    change(cluster, remove("d"), force=True)
+    cluster.settle()
+    assert leader.replica.log.commit == 1
+    cluster.heal()
+    cluster.isolate("d")
+    cluster.beat("a")
+    cluster.settle()
+    assert (voters(leader), leader.replica.log.commit) == ("abc", leader.replica.log.last)
+
+
+def test_rule_51_entries_that_the_new_quorum_has_already_are_committed_with_the_switch() -> None:
+    cluster, leader = with_leader(tuple("abcd"))
+    change(cluster, remove("d"))
+    cluster.propose("a", "x")
+    cluster.persist("a")
+    cluster.receive(accepted(cluster, "a", "b", 3))
+    assert leader.replica.log.commit == 1
+    cluster.receive(accepted(cluster, "a", "c", 2))
+    assert (leader.replica.configuration_index, leader.replica.log.commit) == (4, 3), (
+        "x: two of abc, but of abcd too few"
+    )
+
+
+def test_rule_52_learners_count_for_nothing() -> None:
+    cluster, leader = with_leader(learners=("d", "e"))
+    cluster.propose("a", "x")
+    cluster.persist("a")
+    for name in "de":
+        cluster.receive(accepted(cluster, "a", name, 2))
+    assert leader.replica.log.commit == 1
+    cluster.receive(accepted(cluster, "a", "b", 2))
+    assert leader.replica.log.commit == 2
+
+
+# --- adding and promoting (rules 71, 72) ------------------------------------------------------------------------------
+
+
+def test_rule_72_a_learner_with_a_wrong_address_costs_nothing() -> None:
+    cluster, leader = with_leader(("a",))
+    change(cluster, add("d", promote=True))
+    cluster.run(10 * T)
+    cluster.propose("a", "x")
+    cluster.settle()
+    assert (leader.replica.log.commit, voters(leader)) == (3, "a")
+
+
+def test_rule_71_a_marked_learner_becomes_a_voter_once_it_has_caught_up() -> None:
+    cluster, leader = with_leader()
+    for n in range(50):
+        cluster.propose("a", f"{n}")
+    cluster.settle()
+    cluster.add("d", empty=True)
+    assert change(cluster, add("d", promote=True)).change == Accepted(52, 1, 1)
+    cluster.settle()
+    assert voters(leader) == "abc"
+    cluster.run(2 * T)
+    assert (voters(leader), joint(leader)) == ("abcd", False)
+    assert {s.replica.configuration for s in cluster.servers.values()} == {leader.replica.configuration}
+    assert [s.entries() for s in cluster.servers.values()] == [leader.entries()] * 4
+
+
+def test_rule_71_learners_that_are_ready_become_voters_together_and_wait_for_nobody() -> None:
+    cluster, leader = with_leader(learners=("d", "e", "f"))
+    cluster.isolate("f")
+    cluster.run(2 * T)
+    for name in "fed":
+        change(cluster, promote(name))
+        cluster.settle()
+    before = leader.replica.log.last
+    cluster.beat("a")
+    assert (voters(leader), leader.replica.voter_sets) == ("abcde", (tuple("abcde"), tuple("abc")))
+    cluster.settle()
+    assert (joint(leader), leader.replica.log.last) == (False, before + 2)
+    cluster.heal()
+    cluster.run(2 * T)
+    assert voters(leader) == "abcdef"
+
+
+def test_rule_71_a_learner_without_a_state_is_not_promoted_and_keeps_nobody_waiting() -> None:
+    """It could not lead; and if all that are promoted were like that, nobody might be left who could."""
+    cluster, leader = with_leader(("a",), ("d", "e"))
+    cluster.step("d", events.StateLost())
+    cluster.run(2 * T)
+    for name in "de":
+        change(cluster, promote(name))
+        cluster.settle()
+    cluster.run(2 * T)
+    assert voters(leader) == "ae"
+    cluster.step("d", events.StateRestored(1))
+    cluster.run(2 * T)
+    assert voters(leader) == "ade"
+
+
+def test_rule_71_an_unmarked_learner_stays_one_until_it_is_asked_for() -> None:
+    cluster, leader = with_leader(learners=("d",))
+    cluster.run(3 * T)
+    assert voters(leader) == "abc"
+    change(cluster, promote("d"))
+    cluster.run(3 * T)
+    assert voters(leader) == "abcd"
+
+
+def test_rule_71_a_silent_learner_is_not_promoted() -> None:
+    cluster, leader = with_leader(learners=("d",))
+    cluster.isolate("d")
+    cluster.run(2 * T)
+    change(cluster, promote("d"))
+    cluster.run(3 * T)
+    assert voters(leader) == "abc"
+    cluster.heal()
+    cluster.run(3 * T)
+    assert voters(leader) == "abcd"
+
+
+def test_rule_71_a_learner_that_needs_too_long_for_a_round_is_not_promoted() -> None:
+    cluster, leader = with_leader()
+    change(cluster, add("d", promote=True))
+    cluster.persist("a")
+    for name in "bc":
+        cluster.receive(accepted(cluster, "a", name, 2))
+    cluster.network.clear()
+    for _ in range(6):
+        cluster.beat("a")
+        for name in "bcd":
+            cluster.receive(beat_answered(cluster, "a", name, leader.leading.round))
+    cluster.receive(accepted(cluster, "a", "d", 2))
+    cluster.beat("a")
+    assert voters(leader) == "abc", "its first round took longer than an election timeout"
+    for name in "bcd":
+        cluster.receive(beat_answered(cluster, "a", name, leader.leading.round))
+    cluster.beat("a")
+    assert voters(leader) == "abcd", "the second was quick"
+
+
+def test_rule_71_a_learner_that_fell_behind_again_is_not_promoted() -> None:
+    """It caught up once; since then its disk hangs while it answers heartbeats. As a voter it would take the quorum along."""
+    cluster, leader = with_leader(("a",), ("d",))
+    cluster.run(2 * T)
+    assert leader.progress("d").caught_up
+    for n in range(20):
+        cluster.propose("a", f"{n}")
+        cluster.beat("a")
+        cluster.persist("a")
+        cluster.deliver()
+    assert leader.progress("d").match == 1
+    change(cluster, promote("d"))
+    for _ in range(3):
+        cluster.persist("a")
+        cluster.beat("a")
+        cluster.deliver()
+    assert voters(leader) == "a"
+    cluster.run(3 * T)
+    assert voters(leader) == "ad", "its disk works again"
+
+
+def test_rule_71_no_promotion_if_the_healthy_voters_would_not_form_a_quorum() -> None:
+    cluster, leader = with_leader(learners=("d",))
+    cluster.isolate("c")
+    cluster.run(2 * T)
+    change(cluster, promote("d"))
+    cluster.run(2 * T)
+    assert voters(leader) == "abcd", "a, b and d are three of four"
+    cluster, leader = with_leader(tuple("abcde"), ("f",))
+    cluster.isolate("d", "e")
+    cluster.run(2 * T)
+    change(cluster, add("g", promote=True))
+    cluster.add("g", empty=True)
+    cluster.run(2 * T)
+    assert voters(leader) == "abcdeg", "four of six"
+
+
+def test_rule_71_111_a_learner_that_is_being_refilled_is_not_promoted() -> None:
+    cluster, leader = with_leader(learners=("d",))
+    change(cluster, promote("d"))
+    cluster.settle()
+    leader.progress("d").refilling = True
+    cluster.beat("a")
+    assert voters(leader) == "abc"
+
+
+def test_rule_71_111_a_voter_that_is_being_refilled_is_not_healthy() -> None:
+    cluster, leader = with_leader()
+    leader.progress("c").refilling = True
+    assert change(cluster, remove("b")).change is Refusal.WOULD_LOSE_QUORUM
+
+
+def test_rule_71_111_no_promotion_while_the_voters_are_being_refilled() -> None:
+    cluster, leader = with_leader(learners=("d",))
+    change(cluster, promote("d"))
+    cluster.settle()
+    for name in "bc":
+        leader.progress(name).refilling = True
+    cluster.beat("a")
+    assert voters(leader) == "abc", "a and d would be two of four"
+    leader.progress("b").refilling = False
+    cluster.beat("a")
+    assert voters(leader) == "abcd"
+
+
+# --- removing (rules 53, 68 - 70) -------------------------------------------------------------------------------------
+
+
+def test_rule_68_a_removed_follower_hears_of_it_and_stays_quiet() -> None:
+    cluster, leader = with_leader()
+    change(cluster, remove("c"))
+    cluster.settle()
+    assert (voters(leader), members(cluster["c"])) == ("ab", "ab")
+    assert cluster["c"].replica.log.commit == leader.replica.log.last
+    term = leader.replica.term
+    cluster.run(20 * T)
+    assert (leader.role, leader.replica.term, cluster["c"].role) == (Role.LEADER, term, Role.FOLLOWER)
+
+
+def test_rule_68_the_leader_goes_on_telling_a_removed_server_for_a_while() -> None:
+    cluster, leader = with_leader()
+    cluster.isolate("c")
+    change(cluster, remove("c"))
+    cluster.settle()
+    assert voters(leader) == "ab"
+    cluster.run(1)
+    cluster.heal()
+    cluster.run(3 * T)
+    assert members(cluster["c"]) == "ab"
+    cluster.clear_trace()
+    cluster.run(cluster.settings.departing_timeout)
+    assert sid("c") not in leader.leading.peers
+    assert any("c" in out.stop_snapshot and out.configuration_changed for _, _, out in cluster.trace)
+    cluster.beat("a")
+    assert [m.receiver for m in cluster.sent(Heartbeat)] == ["b"]
+
+
+def test_rule_68_a_new_leader_tells_those_who_were_removed_before_its_election() -> None:
+    cluster, _ = with_leader(tuple("abcd"))
+    cluster.isolate("d")
+    change(cluster, remove("d"))
+    cluster.settle()
+    assert members(cluster["b"]) == "abc"
+    cluster.crash("a")
+    cluster.heal()
+    cluster.clear_trace()
+    leader = cluster.elect("b")
+    assert any(server == "b" and out.configuration_changed for server, _, out in cluster.trace)
+    cluster.run(3 * T)
+    assert members(cluster["d"]) == "abc"
+    cluster.run(cluster.settings.departing_timeout)
+    assert sorted(leader.leading.peers) == ["a", "c"]
+
+
+def test_rule_68_a_removed_server_that_never_heard_of_it_disturbs_nobody() -> None:
+    cluster, leader = with_leader()
+    cluster.isolate("c")
+    change(cluster, remove("c"))
+    cluster.run(cluster.settings.departing_timeout + 1)
+    cluster.heal()
+    term = leader.replica.term
+    cluster.run(10 * T)
+    assert (leader.role, leader.replica.term, leader.replica.leader) == (Role.LEADER, term, "a")
+
+
+def test_rule_53_a_leader_that_is_no_voter_does_not_count_itself() -> None:
+    cluster, leader = with_leader()
+    change(cluster, remove("a"))
+    cluster.persist("a")
+    for name in "bc":
+        cluster.receive(accepted(cluster, "a", name, 2))
+    assert (voters(leader), leader.role) == ("bc", Role.LEADER), "C_new is appended, and a leads on"
+    cluster.persist("a")
+    cluster.receive(accepted(cluster, "a", "b", 3))
+    assert leader.replica.log.commit == 2, "a has it and b has it, but a does not count"
+    cluster.receive(accepted(cluster, "a", "c", 3))
+    assert leader.replica.log.commit == 3
+
+
+def test_rule_70_a_leader_that_is_removed_leads_until_that_is_committed_and_names_a_successor() -> None:
+    cluster, leader = with_leader()
+    change(cluster, remove("a"))
+    cluster.settle()
+    assert leader.role is not Role.LEADER
+    assert "resigned" in leader.facts
+    leaders = [s for s in cluster.servers.values() if s.role is Role.LEADER]
+    assert len(leaders) == 1, "without waiting for an election timeout"
+    cluster.run(5 * T)
+    assert [(s.role, members(s)) for s in (leader, leaders[0])] == [(Role.FOLLOWER, "bc"), (Role.LEADER, "bc")]
+    assert leader.disk.applied >= 3, "it has heard of its own removal"
+    cluster.run(10 * T)
+    assert cluster.role("a") is Role.FOLLOWER
+
+
+def end_appended(cluster: Cluster) -> None:
+    """A joint change goes on until its end is in the leader's log, and on its way."""
+    leader = cluster["a"]
+    while not joint(leader):
+        cluster.settle()
+        cluster.advance(0.06)
+        cluster.tick("a")
+    while joint(leader):
+        cluster.deliver()
+        for name in map(str, cluster.servers):
+            if joint(leader):
+                cluster.persist(name)
+
+
+def test_who_leaves_can_still_lead_while_only_it_has_the_end_of_the_change() -> None:
+    """Thesis 4.2.2. Nobody else gets the votes that the joint configuration demands: their logs are shorter."""
+    cluster, _ = with_leader()
+    cluster.add("d", empty=True)
+    change(cluster, add("d", promote=True, replaces="c"))
+    end_appended(cluster)
+    cluster.drop(AppendEntries, receiver="b")
+    cluster.drop(AppendEntries, receiver="d")
+    cluster.deliver(AppendEntries, receiver="c")
+    cluster.persist("c")
+    cluster.crash("a")
+    cluster.drop()
+    cluster.run(20 * T)
+    assert {members(cluster[name]) for name in "bcd"} == {"abd"}
+    assert sorted(str(cluster.role(name)) for name in "bd") == ["follower", "leader"]
+    assert cluster.role("c") is Role.FOLLOWER
+
+
+def test_the_only_server_that_is_replaced_finishes_the_change_after_a_restart() -> None:
+    cluster, _ = with_leader(("a",))
+    cluster.add("b", empty=True)
+    change(cluster, add("b", promote=True, replaces="a"))
+    end_appended(cluster)
+    cluster.persist("a")
+    cluster.drop()
+    cluster.crash("a")
+    cluster.restart("a")
+    cluster.run(20 * T)
+    assert (cluster.role("b"), members(cluster["b"])) == (Role.LEADER, "b")
+
+
+def test_rule_70_a_leader_is_removed_together_with_others() -> None:
+    cluster, leader = with_leader(tuple("abcde"))
+    before = leader.replica.log.last
+    change(cluster, remove("b", "a"))
+    cluster.settle()
+    leaders = [s for s in cluster.servers.values() if s.role is Role.LEADER]
+    assert [(members(s), s.replica.configuration_index) for s in leaders] == [("cde", before + 2)]
+    term = leaders[0].replica.term
+    cluster.run(10 * T)
+    assert [(cluster.role(name), members(cluster[name])) for name in "ab"] == [(Role.FOLLOWER, "cde")] * 2
+    assert (leaders[0].role, leaders[0].replica.term) == (Role.LEADER, term), "they hear of it and are quiet"
+
+
+def test_rule_70_the_successor_that_is_named_is_one_that_answers() -> None:
+    cluster, leader = with_leader(tuple("abcd"), settings=RaftSettings(min_inflight_messages=64, notice_delay=T))
+    change(cluster, remove("a"))
+    cluster.persist("a")
+    for name in "bcd":
+        cluster.receive(accepted(cluster, "a", name, 2))
+    cluster.persist("a")
+    cluster.receive(accepted(cluster, "a", "d", 3))
+    cluster.advance(2 * T)
+    cluster.network.clear()
+    cluster.receive(accepted(cluster, "a", "b", 3))
+    assert leader.role is Role.FOLLOWER
+    assert [m.receiver for m in cluster.sent(TimeoutNow)] == ["b"], "d was silent for long"
+    told = [(m.receiver, m.commit) for m in cluster.sent(AppendEntries) if m.commit == 3]
+    assert told == [("b", 3), ("d", 3)], "they hear of the commit before they are left alone"
+
+
+def test_a_cluster_shrinks_to_one_and_grows_again() -> None:
+    cluster, leader = with_leader()
+    for name in "cb":
+        change(cluster, remove(name))
+        cluster.run(2 * T)
+    assert voters(leader) == "a"
+    cluster.propose("a", "alone")
+    cluster.settle()
+    assert leader.replica.log.commit == leader.replica.log.last
+    for name in "bc":
+        change(cluster, add(name, promote=True))
+        cluster.run(3 * T)
+    assert voters(leader) == "abc"
+    assert [s.entries() for s in cluster.servers.values()] == [leader.entries()] * 3
+
+
+def test_a_learner_that_leads_nothing_is_not_considered_for_its_own_promotion() -> None:
+    """A leader that became a learner in its own joint change, and is marked to be promoted, can't be its own follower."""
+    cluster, leader = with_leader()
+    odd = configuration("bc")
+    odd = msgspec.structs.replace(
+        odd, members=(member("a", voter=False, promote=True), *odd.members), outgoing=(), leaving=()
+    )
+    leader.replica.configurations = [(0, odd)]
+    leader.replica.configurations_moved()
+    membership.consider_promotions(leader.replica, leader.leading, cluster.now)
+    assert voters(leader) == "bc"
+
+
+# --- founding (rule 77) -----------------------------------------------------------------------------------------------
+
+
+def test_rule_77_a_cluster_is_founded_once_on_an_empty_server() -> None:
+    cluster = Cluster(())
+    for name in "abc":
+        cluster.add(name, empty=True)
+    cluster.run(5)
+    assert {s.replica.term for s in cluster.servers.values()} == {0}, "an empty server never campaigns"
+    assert cluster.step("a", events.Founded(configuration("abc"))).change == Accepted(1, 1, 1)
+    assert cluster.step("a", events.Founded(configuration("abc"))).change is Refusal.HAS_LOG
+    cluster.run(3)
+    assert cluster["a"].role is Role.LEADER
+    assert [members(s) for s in cluster.servers.values()] == ["abc"] * 3
+    assert cluster.step("b", events.Founded(configuration("abc"))).change is Refusal.HAS_LOG
+
+
+def test_rule_77_a_server_that_has_voted_founds_nothing() -> None:
+    cluster = Cluster(())
+    cluster.add("a", empty=True)
+    cluster.advance(1)
+    cluster.receive(RequestVote(1, sid("b"), sid("a"), 1, 1))
+    assert cluster.step("a", events.Founded(configuration("a"))).change is Refusal.HAS_LOG
+
+
+def test_all_founding_servers_write_the_same_entry_and_one_campaigns_at_once() -> None:
+    cluster = Cluster(())
+    for name in "abc":
+        cluster.add(name, empty=True)
+    for name in "cba":
+        assert cluster.step(name, events.Founded(configuration("abc"), name == "b")).change == Accepted(1, 1, 1)
+    cluster.run(0.2)
+    assert cluster["b"].role is Role.LEADER
+    cluster.run(3)
+    assert [members(s) for s in cluster.servers.values()] == ["abc"] * 3
+
+
+def test_a_founding_server_may_have_heard_a_leader_before_it_has_the_first_entry() -> None:
+    cluster = Cluster(())
+    cluster.add("a", empty=True)
+    cluster.advance(1)
+    cluster.receive(Heartbeat(4, sid("b"), sid("a"), 1, 0, 1))
+    assert cluster.step("a", events.Founded(configuration("abc"), False)).change == Accepted(1, 1, 4)
+
+
+def test_rule_77_a_disk_that_has_forgotten_its_log_founds_nothing() -> None:
+    cluster = Cluster(())
+    cluster.add("a", empty=True)
+    cluster["a"].replica.owe((3, 7))
+    assert cluster.step("a", events.Founded(configuration("a"))).change is Refusal.HAS_LOG
+
+
+def cluster_append_of(cluster: Cluster, leader: str, follower: str) -> AppendEntries:
+    """The append that a leader would send this follower now."""
+    log = cluster[leader].replica.log
+    progress = cluster[leader].progress(follower)
+    return AppendEntries(
+        cluster[leader].replica.term,
+        sid(leader),
+        sid(follower),
+        progress.session,
+        progress.match,
+        log.term(progress.match) or 0,
+        log.commit,
+        log.slice(progress.match + 1, 100, 10_000),
+    )
+
+
+def test_rule_80_nothing_is_founded_while_a_snapshot_is_installed() -> None:
+    cluster, _ = with_leader("abc")
+    cluster.propose("a", "x")
+    cluster.settle()
+    snapshot = cluster.snapshot("a")
+    cluster = Cluster(())
+    cluster.add("d", empty=True)
+    cluster.advance(1)
+    cluster.receive(Heartbeat(4, sid("a"), sid("d"), 1, 0, 1))
+    cluster.step("d", events.SnapshotReceived(4, sid("a"), 1, snapshot))
+    assert cluster["d"].replica.installing
+    assert cluster.step("d", events.Founded(configuration("abcd"), False)).change is Refusal.HAS_LOG
+    cluster.run(1)
+    assert cluster["d"].replica.log.last == snapshot.index

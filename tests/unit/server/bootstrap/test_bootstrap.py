@@ -1,0 +1,112 @@
+"""What a server without a configuration knows of its cluster, and what an operator is told to do for it."""
+
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+from msgspec import structs
+
+from coordd.errors import DamagedError
+from coordd.server.bootstrap import driver
+from coordd.server.bootstrap.driver import founding_record
+from coordd.server.join_settings import JoinSettings
+from coordd.server.members.bootstrap_advice import next_step
+from coordd.storage.bootstrap import FoundingRecord, write_founding
+from coordd.storage.recovery import Recovered
+from coordd.types import Base, Configuration, HardState, Index, LogSlice, Member, make_server_id
+from tests.unit.server.builders import key, settings, sid
+from tests.unit.server.support import member
+
+
+def advice(folder: Path, *members: Member, cluster_id: str = "", join: bool = False, expect: int = 0) -> str:
+    """To s1, whose folder is empty or, with a cluster's id, was emptied by --refill."""
+    asked = JoinSettings(address="10.0.0.2:8311", public_key=key("s2"))
+    given = settings(folder, join=asked if join else ("s1", "s2", "s3") if expect else None, expect=expect)
+    return next_step(given, sid("s1"), key("s1"), cluster_id, members)
+
+
+def test_an_operator_is_told_what_fits_the_cluster(tmp_path: Path) -> None:
+    earlier = structs.replace(member(sid("s1")), id=make_server_id("s1", "f" * 32))
+    elsewhere = structs.replace(earlier, raft_address="10.0.0.9:8310")
+    two = member(sid("s2"))
+    adding = f"add-peer s1 --raft 10.0.0.1:8310 --client 10.0.0.1:8311 --public-key '{key('s1')}'"
+    replacing = adding.replace("s1 --raft", "s1 --replaces s1 --raft")
+    nobody = advice(tmp_path)
+    assert "raft bootstrap` founds one" in nobody
+    assert adding in nobody
+    assert "bootstrap" not in advice(tmp_path, join=True)
+    removed = advice(tmp_path, two)
+    assert "no member of the cluster of s2" in removed
+    assert adding in removed
+    assert "bootstrap" not in removed
+    assert replacing in advice(tmp_path, two, earlier)
+    another = advice(tmp_path, two, elsewhere)
+    assert "give this one another name" in another
+    well = advice(tmp_path, two, earlier, member(sid("s1")), cluster_id="c1")
+    assert "nothing is to be done" in well
+    assert "coordctl" not in well
+    assert "if there are no other servers" in advice(tmp_path, cluster_id="c1")
+
+
+def test_who_shares_the_secret_hears_the_leaders_reason_and_waits_for_it(tmp_path: Path) -> None:
+    given = settings(tmp_path, join=("s1", "s2"), secret="0")
+
+    def told(answer: str | None) -> str:
+        return next_step(given, sid("s1"), key("s1"), "", [member(sid("s2"))], answer)
+
+    assert told(None) == "this server has asked the cluster of s2 to take it in"
+    assert told("not yet") == "not yet"
+    assert "add-peer s1" in told("")
+
+
+def test_a_founding_server_is_told_whom_it_waits_for(tmp_path: Path) -> None:
+    assert advice(tmp_path, expect=3).endswith("as soon as it has met s2, s3")
+    assert "add-peer s1" in advice(tmp_path, member(sid("s2")), expect=3)
+
+
+ME = sid("s1")
+FOUNDED = Configuration("c1", "test", (member(ME),))
+
+
+def recovered(*configurations: tuple[Index, Configuration]) -> Recovered:
+    return Recovered(HardState(), Base(), LogSlice(1, [], ()), 0, (), configurations, 0, 0)
+
+
+def test_an_older_version_has_left_no_record_but_the_first_entry(tmp_path: Path) -> None:
+    assert founding_record(tmp_path, ME, recovered()) == FoundingRecord()
+    assert founding_record(tmp_path, ME, recovered((1, FOUNDED), (5, FOUNDED))).configuration == FOUNDED
+    assert founding_record(tmp_path, ME, recovered((5, FOUNDED))) == FoundingRecord()
+    record = FoundingRecord((3, ME), FOUNDED, (3, ME))
+    write_founding(tmp_path, ME, record)
+    assert founding_record(tmp_path, ME, recovered((1, FOUNDED))) == record
+
+
+def test_a_damaged_record_matters_only_while_there_is_no_cluster(tmp_path: Path) -> None:
+    (tmp_path / "founding.json").write_text("{}")
+    with pytest.raises(DamagedError):
+        founding_record(tmp_path, ME, recovered())
+    assert founding_record(tmp_path, ME, recovered((5, FOUNDED))) == FoundingRecord()
+
+
+def test_a_cluster_that_was_founded_anew_is_not_taken_for_the_one_before(tmp_path: Path) -> None:
+    """The log of the server that it was made of begins with the configuration of the earlier cluster."""
+    anew = structs.replace(FOUNDED, cluster_id="c2")
+    assert founding_record(tmp_path, ME, recovered((1, FOUNDED), (9, anew))) == FoundingRecord()
+
+
+@pytest.mark.parametrize(
+    ("advertised", "is_member", "told"),
+    [("", True, "10.9.0.1:8410"), ("", False, "10.0.2.15:8410"), ("10.0.2.15:8410", True, "10.0.2.15:8410")],
+)
+def test_a_member_introduces_itself_at_the_host_where_others_reach_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, advertised: str, is_member: bool, told: str
+) -> None:
+    """The default interface of a virtual machine has 10.0.2.15, which leads nowhere."""
+    parts, ports, meeting = Mock(), Mock(me=sid("s1"), settings=settings(tmp_path)), Mock()
+    parts.node.members = [Member(sid("s1"), "10.9.0.1:8310", "10.9.0.1:8311", key("s1"), True)] * is_member
+    ports.hello.raft_address = advertised
+    ports.links.place_of = lambda member, now: member.raft_address
+    monkeypatch.setattr(driver, "reached_at", lambda address: "10.0.2.15:8410")
+    monkeypatch.setattr(driver, "Meeting", meeting)
+    driver.Founders(parts, ports, Mock(), Mock(public=key("s1")), recovered(), Mock())
+    assert meeting.call_args.kwargs["here"]().member.raft_address == told

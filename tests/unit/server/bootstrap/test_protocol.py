@@ -1,0 +1,99 @@
+"""Servers that found a cluster together found one, in every order of events; and a search that finds nothing would find faults."""
+
+from pathlib import Path
+
+import pytest
+
+from coordd.errors import DamagedError
+from coordd.messages.bootstrap import NO_BALLOT, Belongs, Free, Overtaken
+from coordd.server.bootstrap.protocol import act, answer, ask, conclude
+from coordd.storage.bootstrap import FoundingRecord, read_founding, write_founding
+from coordd.types import Configuration, Member
+from tests.correctness.sim.mutation import Edit, planted
+from tests.unit.server.bootstrap.search import Bounds, search
+from tests.unit.server.builders import sid
+from tests.unit.server.support import member
+
+AGREEMENT = "coordd.server.bootstrap.protocol:"
+ONE, TWO, THREE = (member(sid(name)) for name in ("s1", "s2", "s3"))
+BALLOT = (1, ONE.id)
+
+
+def found(members: tuple[Member, ...]) -> Configuration:
+    return Configuration("c1", "test", members)
+
+
+@pytest.mark.parametrize("bounds", [Bounds(3, 3, 0), Bounds(3, 2, 1), Bounds(4, 2, 0)])
+def test_rule_77_no_order_of_events_founds_two_clusters_or_none(bounds: Bounds) -> None:
+    wrong, path, _ = search(bounds)
+    assert wrong is None, path
+
+
+@pytest.mark.parametrize(
+    "fault",
+    [
+        Edit(AGREEMENT + "conclude", "all(name in answers for name in others)", "answers"),
+        Edit(AGREEMENT + "answer", "if ballot < record.promised:", "if False:"),
+        Edit(AGREEMENT + "act", "ballot != record.promised or", ""),
+        Edit(AGREEMENT + "conclude", "if elsewhere:", "if False:"),
+    ],
+    ids=["a majority founds", "the last who asks wins", "an old ballot counts", "members are passed over"],
+)
+def test_the_search_finds_planted_faults(fault: Edit) -> None:
+    with planted(fault):
+        wrong, _, _ = search(Bounds(3, 2, 1))
+    assert wrong
+
+
+def test_a_promise_yields_only_to_a_higher_ballot() -> None:
+    record, reply = answer(FoundingRecord(), TWO, "", BALLOT)
+    assert reply == Free(BALLOT, TWO)
+    assert answer(record, TWO, "", NO_BALLOT) == (record, Overtaken(BALLOT, TWO.id))
+    higher, _ = answer(record, TWO, "", (2, ONE.id))
+    assert higher.promised == (2, ONE.id)
+
+
+def test_who_belongs_to_a_cluster_says_so_and_promises_nothing() -> None:
+    record = FoundingRecord(BALLOT, found((ONE, TWO)), BALLOT)
+    assert answer(record, TWO, "c1", (5, ONE.id)) == (record, Belongs((5, ONE.id), TWO.id, "c1", record.configuration))
+
+
+def test_the_founder_asks_with_a_higher_number_than_it_has_used_or_heard_of() -> None:
+    assert ask(FoundingRecord((3, ONE.id)), ONE.id, (7, TWO.id)).promised == (8, ONE.id)
+    assert ask(FoundingRecord((3, ONE.id)), ONE.id, NO_BALLOT).promised == (4, ONE.id)
+
+
+def test_a_server_acts_for_ever_on_what_it_was_told_first() -> None:
+    first, second = found((ONE, TWO, THREE)), Configuration("c2", "test", (ONE, TWO))
+    record = act(FoundingRecord(BALLOT), TWO.id, BALLOT, first)
+    assert record == FoundingRecord(BALLOT, first, BALLOT)
+    assert act(record, TWO.id, BALLOT, second) is None
+    assert act(FoundingRecord(BALLOT), TWO.id, BALLOT, found((ONE, THREE))) is None
+
+
+def test_a_cluster_that_exists_is_not_founded_again() -> None:
+    """Its configuration is passed on, if it is known."""
+    elsewhere = found((TWO, THREE))
+    answers: dict[str, Free | Belongs] = {"s2": Belongs(BALLOT, TWO.id, "c1", elsewhere), "s3": Free(BALLOT, THREE)}
+    assert conclude(FoundingRecord(BALLOT), ONE, answers, ["s2", "s3"], found) == elsewhere
+    answers["s2"] = Belongs(BALLOT, TWO.id, "c1", None)
+    assert conclude(FoundingRecord(BALLOT), ONE, answers, ["s2", "s3"], found) is None
+
+
+# --- on disk ---------------------------------------------------------------------------------------------------------
+
+
+def test_what_was_promised_is_read_again_by_the_same_life_of_the_folder(tmp_path: Path) -> None:
+    assert read_founding(tmp_path, ONE.id) == FoundingRecord()
+    record = FoundingRecord(BALLOT, found((ONE, TWO)), BALLOT)
+    write_founding(tmp_path, ONE.id, record)
+    assert read_founding(tmp_path, ONE.id) == record
+    assert read_founding(tmp_path, sid("s1", 2)) == FoundingRecord()
+
+
+def test_a_damaged_promise_is_no_promise(tmp_path: Path) -> None:
+    write_founding(tmp_path, ONE.id, FoundingRecord(BALLOT))
+    path = tmp_path / "founding.json"
+    path.write_bytes(path.read_bytes().replace(b"1,", b"2,", 1))
+    with pytest.raises(DamagedError, match="empty folder"):
+        read_founding(tmp_path, ONE.id)

@@ -1,0 +1,57 @@
+"""A group's leader says to whom the group belongs."""
+
+from pathlib import Path
+from typing import Any, cast
+
+from coordd.messages.client import Read
+from coordd.messages.query import KvGet
+from coordd.server.groups.root_link import Belonging
+from coordd.server.groups.settings import FirstCluster, GroupSettings, ServerOfFirstCluster
+from coordd.server.rpc.delegated_acl import KEPT_SECONDS, ToldRights
+from tests.unit.server.conftest import MakeDesk
+from tests.unit.server.requests.test_api import raise_level
+
+FIRST = FirstCluster(
+    name="main",
+    cluster_id="c1",
+    token="s" * 64,
+    servers=(ServerOfFirstCluster(address="h:1", public_key="k" * 40),),
+)
+SETTINGS = GroupSettings(name="s1", cluster_name="metrics", data_dir=Path("/nowhere"), first_cluster=FIRST)
+
+
+def test_the_leader_says_it_once_all_servers_can_know_it(make_desk: MakeDesk) -> None:
+    desk = make_desk(3)
+    machine = desk.world.node.machine
+    belonging = Belonging(
+        desk.world.node, SETTINGS, desk.side.writes.propose_for, ToldRights(cast(Any, None), lambda: 0.0)
+    )
+    belonging.tick(desk.now)
+    desk.pass_time(1)
+    assert machine.datacenters() == []
+    raise_level(desk)
+    for _ in range(3):
+        belonging.tick(desk.now)
+        desk.pass_time(1)
+    ((row, servers),) = machine.datacenters()
+    assert (row.name, row.cluster_id, row.known_as, servers[0].address) == ("main", "c1", "metrics", "h:1")
+    assert machine.is_together_with("main")
+    applied = machine.applied
+    belonging.tick(desk.now)
+    desk.pass_time(0.1)
+    assert machine.applied == applied
+    assert desk.answer(Read(KvGet("a"))).code == "moved"  # type: ignore[union-attr]
+
+
+def test_a_leader_that_is_told_nothing_hands_over(make_desk: MakeDesk) -> None:
+    desk = make_desk(3)
+    raise_level(desk)
+    told = ToldRights(cast(Any, None), desk.clock)
+    belonging = Belonging(desk.world.node, SETTINGS, desk.side.writes.propose_for, told)
+    belonging.tick(desk.now)
+    leading = desk.world.node.raft.replica.leading
+    assert leading is not None
+    assert leading.transfer is None
+    desk.pass_time(2 * KEPT_SECONDS)
+    belonging.tick(desk.now)
+    assert leading.transfer is not None

@@ -1,0 +1,206 @@
+"""Servers that ask to be taken in: what the leader decides, each condition alone, and what it then does."""
+
+from collections.abc import Callable
+
+import msgspec
+import pytest
+
+from coordd.access.authorizer import ALLOW_ALL
+from coordd.messages.autopilot import Autopilot, AutopilotInfo, GetAutopilot, SetAutopilot
+from coordd.messages.bootstrap import Here
+from coordd.messages.client import AddServerRequest, ClusterHealth, HealthRequest
+from coordd.raft.events import RemoveServers
+from coordd.server.leader.auto_join import Decision, Membership, judge, most_are_lost
+from coordd.server.leader.autopilot import Server, advise
+from coordd.types import Configuration, ServerId
+from tests.unit.server.builders import expect, key, sid
+from tests.unit.server.support import Desk, member, until, upgrade
+
+NEW = sid("s3", 2)
+A, B = Server(sid("s1"), voter=True, leads=True), Server(sid("s2"), voter=True)
+DEAD = Server(sid("s3"), voter=True, silent=10.0)
+JOINING = Server(sid("s4"), voter=False, joining=True)
+HERE = Here(member(NEW), "", 1, 7)
+
+
+def judged(*servers: Server, here: Here = HERE, admit: bool = True, connected: tuple[ServerId, ...] = ()) -> Decision:
+    verdict = judge(here, Membership("c1", admit, servers, connected))
+    assert verdict is not None
+    return verdict
+
+
+def test_rule_75_who_comes_back_with_an_empty_disk_replaces_its_earlier_life() -> None:
+    added = judged(A, B, DEAD).request
+    assert added == AddServerRequest("s3", "10.0.0.3:8310", "10.0.0.3:8311", key("s3"), replaces=DEAD.id)
+    standby = judged(A, B, DEAD._replace(voter=False, standby=True)).request
+    assert standby is not None
+    assert (standby.standby, standby.learner) == (True, True)
+
+
+def test_the_life_that_was_to_replace_the_first_one_is_replaced_in_its_turn() -> None:
+    second = Server(sid("s3", 9), voter=False, joining=True, silent=11.0)
+    added = judged(A, B, DEAD, second).request
+    assert added is not None
+    assert (added.replaces, added.learner, added.standby) == (second.id, False, False)
+
+
+@pytest.mark.parametrize(
+    ("verdict", "reason"),
+    [
+        pytest.param(lambda: judged(A, B, DEAD, admit=False), "Admit is off", id="off"),
+        pytest.param(lambda: judged(A, B, DEAD._replace(silent=9.9)), "was heard less than 10 s ago", id="heard"),
+        pytest.param(lambda: judged(A, B, DEAD, connected=(DEAD.id,)), "somebody is connected under", id="connected"),
+        pytest.param(lambda: judged(A, B._replace(silent=2.0), DEAD), "no majority", id="silent"),
+        pytest.param(lambda: judged(A, B._replace(full=2.0), DEAD), "no majority", id="full"),
+        pytest.param(lambda: judged(A, B, DEAD, JOINING), "another server is about to", id="joining"),
+    ],
+)
+def test_rule_75_else_it_is_refused_with_the_reason_and_the_command(
+    verdict: Callable[[], Decision], reason: str
+) -> None:
+    found = verdict()
+    assert found.request is None
+    assert reason in found.text
+    assert "`coordctl operator raft add-peer s3 --replaces s3 --raft 10.0.0.3:8310 --client 10.0.0.3:8311" in found.text
+
+
+def test_rule_75_the_dead_voter_is_counted() -> None:
+    """Two healthy ones of four are no majority, though they are two of the three others."""
+    assert judged(A, B, DEAD, Server(sid("s4"), voter=True, silent=50.0)).request is None
+
+
+def test_a_new_name_stands_by() -> None:
+    here = Here(member(sid("s4")), "", 1, 7)
+    added = judged(A, B, here=here).request
+    assert added is not None
+    assert (added.standby, added.learner, added.replaces) == (True, True, "")
+    many = [Server(sid(f"s{number}"), voter=False) for number in range(10, 42)]
+    assert "has 32 servers" in judged(*many, here=here).text or "no majority" in judged(*many, here=here).text
+    assert "has 33 servers" in judged(A, *many, here=here).text
+
+
+def test_rule_75_who_was_removed_does_not_come_in_again_by_itself() -> None:
+    assert "was removed" in judged(A, B, here=Here(member(sid("s4")), "c1", 1, 7)).text
+    removed = msgspec.structs.replace(HERE, cluster_id="c1")
+    assert "was removed" in judged(A, B, DEAD._replace(silent=0.0), here=removed).text
+    assert judged(A, B, DEAD, here=removed).request is not None, (
+        "its disk was found again, and the one after it is lost"
+    )
+    assert "move its data folder away" in judged(A, B, DEAD, here=msgspec.structs.replace(HERE, cluster_id="c2")).text
+    assert judge(Here(member(B.id), "c1", 1, 7), Membership("c1", True, (A, B), ())) is None
+
+
+def test_without_a_majority_of_the_disks_the_way_is_recover() -> None:
+    voters = A.id, B.id, DEAD.id
+    second = Here(member(sid("s2", 2)), "", 1, 7)
+    assert most_are_lost(voters, [HERE]) == ""
+    assert most_are_lost(voters, [Here(member(B.id), "c1", 1, 7)]) == ""
+    assert "s2 and s3 came back without" in most_are_lost(voters, [HERE, second])
+    assert "`coordctl operator recover` on s1" in most_are_lost(voters, [HERE, second])
+
+
+def test_rule_75_the_learner_goes_if_the_earlier_life_is_heard_before_the_swap() -> None:
+    learner = Server(NEW, voter=False, joining=True, admitted_for=DEAD.id)
+    assert all(one.change is None for one in advise([A, B, DEAD, learner], Autopilot()))
+    back = DEAD._replace(silent=0.0)
+    assert advise([A, B, back, learner], Autopilot())[0].change == RemoveServers((NEW,))
+    assert advise([A, B, back, learner._replace(admitted_for=None)], Autopilot()) == [], "an operator wanted it"
+
+
+# --- what is done -----------------------------------------------------------------------------------------------------
+
+
+def configuration(desk: Desk) -> Configuration:
+    found = desk.world.node.configuration
+    assert found is not None
+    return found
+
+
+def greet(desk: Desk, seconds: float) -> str:
+    """The new server greets once a second. Returns what it is told last."""
+    told = ""
+    for _ in range(int(seconds)):
+        told = desk.operator.admissions.greeted(HERE)
+        desk.pass_time(1.0)
+    return told
+
+
+def admits(desk: Desk) -> bool:
+    return expect(AutopilotInfo, desk.world.node.machine.query(GetAutopilot(), ALLOW_ALL).value).admit
+
+
+def allow(desk: Desk, *, admit: bool | None = True) -> None:
+    upgrade(desk)
+    if admit is not None:
+        desk.write(SetAutopilot(Autopilot(), admit=admit))
+
+
+def test_the_leader_takes_in_a_server_that_has_lost_its_disk(desk: Desk) -> None:
+    allow(desk)
+    old = desk.world.peers[1]
+    desk.world.wire.cut = {old}
+    assert "was heard less than 10 s ago" in greet(desk, 8)
+    assert configuration(desk).member(NEW) is None
+    desk.pass_time(60.0)
+    greet(desk, 2)
+    desk.roster.greeted(NEW, key("s3"))
+    until(desk, lambda: NEW in configuration(desk).voters and not configuration(desk).joint)
+    assert configuration(desk).member(old) is None
+    assert greet(desk, 2) == ""
+
+
+def test_the_new_life_goes_if_the_old_one_comes_back_first(desk: Desk) -> None:
+    allow(desk)
+    old = desk.world.peers[1]
+    desk.world.wire.cut = {old, NEW}  # so that it does not catch up
+    desk.pass_time(70.0)
+    greet(desk, 2)
+    desk.roster.greeted(NEW, key("s3"))
+    until(desk, lambda: configuration(desk).member(NEW) is not None)
+    desk.pass_time(2.0)
+    assert old in configuration(desk).voters
+    desk.world.wire.cut = {NEW}
+    until(desk, lambda: configuration(desk).member(NEW) is None)
+    assert old in configuration(desk).voters
+
+
+def test_no_command_is_made_of_words_that_are_no_addresses(desk: Desk) -> None:
+    allow(desk, admit=False)
+    odd = msgspec.structs.replace(HERE, member=msgspec.structs.replace(HERE.member, raft_address="$(reboot):1"))
+    for _ in range(2):
+        assert "the server's Raft address" in desk.operator.admissions.greeted(odd)
+        desk.pass_time(1.0)
+    assert desk.operator.admissions.reasons == []
+
+
+def test_who_was_replaced_says_so_once(desk: Desk) -> None:
+    facts: list[str] = []
+    desk.world.node.on_fact = lambda fact: facts.append(fact.name)
+    for _ in range(3):
+        desk.operator.refused("server s1 was removed from this cluster")
+    assert facts == ["server not admitted"]
+
+
+def test_the_first_leader_gives_the_cluster_what_its_file_says_and_later_ones_nothing(desk: Desk) -> None:
+    desk.duties._admit = desk.duties._admission_due = True
+    allow(desk, admit=None)
+    until(desk, lambda: admits(desk))
+    desk.write(SetAutopilot(Autopilot(), admit=False))
+    desk.duties._admission_due = True
+    desk.pass_time(1.0)
+    assert not admits(desk)
+
+
+def test_what_keeps_a_server_out_is_logged_once_and_shown(desk: Desk) -> None:
+    allow(desk, admit=False)
+    desk.world.wire.cut = {desk.world.peers[1]}
+    facts: list[str] = []
+    desk.world.node.on_fact = lambda fact: facts.append(fact.name)
+    told = greet(desk, 5)
+    assert "Admit is off" in told
+    assert facts.count("server not admitted") == 1
+    health = expect(ClusterHealth, desk.answer(HealthRequest()))
+    assert told in health.advice
+    desk.pass_time(11.0)
+    health = expect(ClusterHealth, desk.answer(HealthRequest()))
+    assert told not in health.advice, "it is gone"

@@ -1,0 +1,200 @@
+"""Which servers are healthy, and when a dead one is taken out (rule 77)."""
+
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from coordd.messages.autopilot import Autopilot, SetAutopilot
+from coordd.messages.command import encode
+from coordd.messages.entry import CommandHeader, encode_command
+from coordd.messages.peer import RaftMessage
+from coordd.raft.events import AddServer, ChangeRequested, RemoveServers, ReplaceVoter
+from coordd.server.consensus.disk_space import without_space
+from coordd.server.leader.autopilot import DEAD_SECONDS, LEAST_SILENCE, REPLACED_SECONDS
+from coordd.server.leader.server_health import HealthWatch
+from coordd.server.members.feature_levels import Levels
+from coordd.types import ServerId
+from tests.unit.server import support
+from tests.unit.server.builders import sid
+from tests.unit.server.support import World, healthy, member
+
+
+class Cluster:
+    """The leader's world with its watch. Servers in `silent` answer nothing."""
+
+    def __init__(self, folder: Path, servers: int, settings: Autopilot | None = None) -> None:
+        self.world = World(folder, servers)
+        self.world.lead()
+        if settings is not None:
+            self.world.node.propose(
+                [encode_command(CommandHeader(1, 0, 0, 0), encode(SetAutopilot(settings)))], self.world.now
+            )
+            self.world.settle()
+        self.watch = HealthWatch(self.world.node, Levels(self.world.node))
+
+    def pass_time(self, seconds: float, *silent: ServerId) -> None:
+        self.world.wire.cut = set(silent)
+        for _ in range(int(seconds * 10)):
+            self.world.pass_time(0.1)
+            self.watch.turn(self.world.now)
+
+    def silent_since(self, server: ServerId, seconds: float) -> None:
+        """As if so much time had passed for it alone."""
+        leading = self.world.node.raft.replica.leading
+        assert leading is not None
+        leading.peers[server].contact -= seconds
+
+    def join(self, name: str, *silent: ServerId) -> None:
+        """Another server becomes a voter."""
+        new = member(sid(name), voter=False)
+        self.world.node.change(
+            ChangeRequested(AddServer(msgspec.structs.replace(new, promote=True), None)), self.world.now
+        )
+        self.pass_time(5, *silent)
+        assert any(one.id == new.id and one.voter for one in self.watch.report(self.world.now).servers)
+
+    def health(self) -> list[bool]:
+        return [one.healthy for one in self.watch.report(self.world.now).servers]
+
+    def dead(self) -> ServerId | None:
+        """Who is to be removed now."""
+        return self.dead_at(self.world.now)
+
+    def dead_at(self, now: float) -> ServerId | None:
+        changes = [one.change for one in self.watch.advice(now) if one.change is not None]
+        assert all(isinstance(change, RemoveServers) for change in changes)
+        return next((change.servers[0] for change in changes if isinstance(change, RemoveServers)), None)
+
+
+def test_a_silent_server_is_not_healthy(tmp_path: Path) -> None:
+    cluster = Cluster(tmp_path, 3)
+    cluster.pass_time(5)
+    report = cluster.watch.report(cluster.world.now)
+    assert (report.healthy, report.failure_tolerance, cluster.health()) == (True, 1, [True] * 3)
+    assert min(one.stable_ms for one in report.servers) > 4_000
+    assert {one.last_index for one in report.servers} == {cluster.world.node.raft.replica.log.last}
+    cluster.pass_time(1, cluster.world.peers[0])
+    report = cluster.watch.report(cluster.world.now)
+    assert (report.healthy, report.failure_tolerance, cluster.health()) == (False, 0, [True, False, True])
+    assert report.servers[1].stable_ms == 0
+    assert report.servers[1].contact_ms >= 1_000
+
+
+def test_a_server_without_space_is_not_healthy_and_a_standby_takes_its_place(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It answers, and has all entries so far. It is not removed for that."""
+    cluster = Cluster(tmp_path, 3)
+    full, standby = cluster.world.peers[0], msgspec.structs.replace(member(sid("s4"), voter=False), standby=True)
+    cluster.world.node.change(ChangeRequested(AddServer(standby)), cluster.world.now)
+    cluster.pass_time(LEAST_SILENCE + 10)
+
+    def answer(message: RaftMessage) -> RaftMessage | None:
+        found = healthy(message)
+        return without_space(found) if found is not None and message.receiver == full else found
+
+    monkeypatch.setattr(support, "healthy", answer)
+    cluster.pass_time(LEAST_SILENCE)
+    assert cluster.health() == [True, False, True, True]
+    assert [one.text for one in cluster.watch.advice(cluster.world.now)] == [
+        "s2 has had a full disk for 5 s: a standby takes its place after 10 s"
+    ]
+    cluster.pass_time(6)
+    assert cluster.watch.advice(cluster.world.now)[0].change == ReplaceVoter(full, standby.id)
+    monkeypatch.undo()
+    cluster.pass_time(1)
+    assert cluster.health() == [True] * 4
+
+
+def test_a_leader_without_space_is_not_healthy(tmp_path: Path) -> None:
+    cluster = Cluster(tmp_path, 1)
+    cluster.pass_time(1)
+    cluster.world.node.reserve.whole = False
+    cluster.pass_time(1)
+    assert cluster.health() == [False]
+
+
+def test_a_dead_voter_is_taken_out_once_it_was_replaced(tmp_path: Path) -> None:
+    cluster = Cluster(tmp_path, 3)
+    dead = cluster.world.peers[0]
+    cluster.pass_time(5, dead)
+    cluster.join("s4", dead)
+    cluster.pass_time(REPLACED_SECONDS - 20, dead)
+    assert cluster.dead() is None
+    cluster.pass_time(20, dead)
+    assert cluster.dead() == dead
+    cluster.pass_time(1)
+    assert cluster.dead() is None
+
+
+def test_who_takes_the_place_of_one_voter_replaces_no_other(tmp_path: Path) -> None:
+    cluster = Cluster(tmp_path, 5)
+    first, second = cluster.world.peers[:2]
+    standby = msgspec.structs.replace(member(sid("s6"), voter=False), standby=True)
+    cluster.world.node.change(ChangeRequested(AddServer(standby)), cluster.world.now)
+    cluster.pass_time(5)
+    cluster.pass_time(5, first, second)
+    cluster.world.node.change(ChangeRequested(ReplaceVoter(first, standby.id)), cluster.world.now)
+    cluster.pass_time(REPLACED_SECONDS + 5, first, second)
+    assert [one.voter for one in cluster.watch.report(cluster.world.now).servers] == [
+        True,
+        False,
+        True,
+        True,
+        True,
+        True,
+    ]
+    assert cluster.dead() is None, "five voters are wanted, so four are no reason to remove one"
+
+
+def test_without_a_replacement_it_takes_days(tmp_path: Path) -> None:
+    cluster = Cluster(tmp_path, 4)
+    dead = cluster.world.peers[0]
+    cluster.pass_time(REPLACED_SECONDS * 2, dead)
+    assert cluster.dead() is None
+    assert cluster.dead_at(cluster.world.now + DEAD_SECONDS) is None, "the others have not been heard either"
+    cluster.silent_since(dead, DEAD_SECONDS)
+    assert cluster.dead() == dead
+
+
+@pytest.mark.parametrize(
+    ("servers", "silent", "settings"),
+    [
+        (4, 1, Autopilot(cleanup_dead_servers=False)),
+        (3, 1, Autopilot()),
+        (4, 1, Autopilot(min_quorum=4)),
+        (4, 1, Autopilot(stabilization_ms=3_600_000)),
+        (5, 2, Autopilot(min_quorum=4)),
+    ],
+)
+def test_and_else_it_stays(tmp_path: Path, servers: int, silent: int, settings: Autopilot) -> None:
+    cluster = Cluster(tmp_path, servers, settings)
+    dead = cluster.world.peers[:silent]
+    cluster.pass_time(20, *dead)
+    for one in dead:
+        cluster.silent_since(one, DEAD_SECONDS)
+    assert cluster.dead() is None
+
+
+def test_a_voter_that_dies_as_it_joins_is_not_its_own_replacement(tmp_path: Path) -> None:
+    cluster = Cluster(tmp_path, 3)
+    cluster.pass_time(5)
+    cluster.join("s4")
+    joined = sid("s4")
+    cluster.silent_since(joined, 5.0)  # it was heard last just before the change was seen
+    cluster.pass_time(REPLACED_SECONDS, joined)
+    assert cluster.dead() is None
+
+
+def test_nobody_is_removed_for_the_time_in_which_the_leader_stood_still(tmp_path: Path) -> None:
+    """Its host was suspended, and the others with it. Answers of some were already here."""
+    cluster = Cluster(tmp_path, 4)
+    cluster.pass_time(20)
+    cluster.world.now += DEAD_SECONDS
+    for peer in cluster.world.peers[:2]:
+        cluster.silent_since(peer, -DEAD_SECONDS)
+    cluster.watch.turn(cluster.world.now)
+    assert cluster.dead() is None
+    cluster.pass_time(REPLACED_SECONDS + 5, cluster.world.peers[2])
+    assert cluster.dead() == cluster.world.peers[2]

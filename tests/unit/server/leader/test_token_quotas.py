@@ -1,0 +1,183 @@
+"""Registrations of clients are given back, and forgotten sooner when there are many. Tokens share the places for them and for
+sessions."""
+
+from hashlib import sha256
+
+import pytest
+
+from coordd.errors import BusyError
+from coordd.messages import command as c
+from coordd.messages.client import Error, Keepalive, Ok, Renewed, RenewSession, Written
+from coordd.server.leader.token_quotas import EventShares, Shares
+from coordd.state.limits import Limits
+from tests.unit.server.builders import expect, write
+from tests.unit.server.support import Desk, until
+
+
+def hashed(secret: str) -> bytes:
+    return sha256(secret.encode()).digest()
+
+
+def register(desk: Desk) -> int:
+    return expect(Written, desk.answer(write(c.RegisterClient()))).result.index
+
+
+def test_a_client_that_leaves_is_forgotten(desk: Desk) -> None:
+    stays, leaves = register(desk), register(desk)
+    assert desk.answer(Keepalive(leaves, leaving=True)) == Ok()
+    assert desk.answer(Keepalive(12345, leaving=True)) == Ok()
+    until(desk, lambda: desk.world.node.machine.clients_alive() == [stays], 1.0)
+
+
+def test_silent_clients_go_soon_where_there_are_many(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+    settings = desk.duties._settings
+    object.__setattr__(settings, "expiry_s", 3600)
+    few = register(desk)
+    desk.pass_time(100.0)
+    machine = desk.world.node.machine
+    assert machine.clients_alive() == [few]
+    monkeypatch.setattr(machine._rows, "limits", Limits(clients=3))
+    desk.pass_time(100.0)
+    assert machine.clients_alive() == []
+
+
+def test_no_token_takes_all_places() -> None:
+    shares: Shares[int] = Shares(64, "clients")
+    for client in range(1, 17):
+        shares.take([client], "greedy", client)
+    with pytest.raises(BusyError, match="with this token"):
+        shares.take([17], "greedy", 17)
+    shares.take([16], "greedy", 17)  # asked for again
+    shares.take([18], "modest", 17)
+    shares.left(3)
+    shares.take([17], "greedy", 17)
+    shares.sync(range(10))
+    shares.take([19], "greedy", 10)
+    with pytest.raises(BusyError, match="too many"):
+        shares.take([20], "modest", 60)
+
+
+def test_what_is_not_yet_in_the_state_counts_too() -> None:
+    shares: Shares[str] = Shares(16, "sessions")
+    for accessor, most in (("a", 4), ("b", 4), ("c", 4), ("d", 3)):
+        with pytest.raises(BusyError):
+            shares.take([f"{accessor}{number}" for number in range(most + 1)], accessor, 0)
+        shares.take([f"{accessor}{number}" for number in range(most)], accessor, 0)
+    with pytest.raises(BusyError, match="too many"):
+        shares.take(["e"], "e", 0)
+
+
+ROOT, GREEDY, MODEST, OPERATOR = "root-secret", "greedy-secret", "modest-secret", "operator-secret"
+
+
+def test_no_token_takes_all_sessions(upgraded: Desk) -> None:
+    """One by one or in transactions, on a node or not. What has ended makes room, and operators always find some."""
+    upgraded.duties._session_shares = Shares(16, "sessions")
+    sessions = '"session_prefix": {"": "write"}'
+    for command in (
+        c.AclBootstrap("root", hashed(ROOT)),
+        c.AclPutPolicy("sessions", f"{{{sessions}}}"),
+        c.AclPutPolicy("operator", f'{{{sessions}, "operator": "write"}}'),
+        c.AclPutToken("greedy", hashed(GREEDY), ("sessions",)),
+        c.AclPutToken("modest", hashed(MODEST), ("sessions",)),
+        c.AclPutToken("operator", hashed(OPERATOR), ("operator",)),
+        c.Register("n1", "10.0.0.1"),
+    ):
+        assert isinstance(upgraded.answer(write(command), token=ROOT), Written)
+
+    def create(token: str, *names: str, node: str = "") -> bool:
+        made = [c.CreateSession(name, node, ttl_ms=10_000, node_checks=()) for name in names]
+        command = made[0] if len(made) == 1 else c.Transaction(tuple(c.Step(change=one) for one in made))
+        body = upgraded.answer(write(command), token=token)
+        assert isinstance(body, Written) or (isinstance(body, Error) and body.code == "busy"), body
+        return isinstance(body, Written)
+
+    assert create(GREEDY, "g1", "g2", "g3")
+    assert not create(GREEDY, "g4", "g5", node="n1")
+    assert create(GREEDY, "g4", node="n1")
+    assert not create(GREEDY, "g5")
+    assert create(MODEST, "m1")
+    upgraded.answer(write(c.DestroySession("g4")), token=GREEDY)
+    assert create(GREEDY, "g5")
+    assert create(OPERATOR, *(f"o{number}" for number in range(10)))
+    assert not create(MODEST, "m2")
+    assert create(OPERATOR, "o10")
+
+
+def test_a_new_leader_knows_whose_sessions_there_are(upgraded: Desk) -> None:
+    upgraded.answer(write(c.AclBootstrap("root", hashed(ROOT))))
+    upgraded.answer(write(c.CreateSession("s1", "", ttl_ms=10_000, node_checks=())), token=ROOT)
+    upgraded.duties._take_office(upgraded.now, upgraded.wall)
+    assert list(upgraded.duties._session_shares._owners.values()) == ["root"]
+
+
+def test_a_write_that_comes_again_gets_its_result_whatever_the_share(desk: Desk) -> None:
+    desk.duties._session_shares = Shares(16, "sessions")
+    for command in (
+        c.AclBootstrap("root", hashed(ROOT)),
+        c.AclPutPolicy("sessions", '{"session_prefix": {"": "write"}}'),
+        c.AclPutToken("greedy", hashed(GREEDY), ("sessions",)),
+    ):
+        desk.answer(write(command), token=ROOT)
+    registered = expect(Written, desk.answer(write(c.RegisterClient()), token=GREEDY))
+    client = registered.result.index
+    for number in (1, 2, 3, 4, 1):
+        command = c.CreateSession(f"g{number}", "", ttl_ms=10_000, node_checks=())
+        expect(Written, desk.answer(write(command, client=client, number=number, lowest=1), token=GREEDY))
+        if number == 4:
+            desk.duties._session_shares.left("g1")
+            desk.duties._session_shares.take(["other"], "greedy", 4)
+
+
+def test_no_token_replaces_all_events_at_once() -> None:
+    shares = EventShares(16)
+    for number in range(4):
+        shares.take("greedy", number)
+    with pytest.raises(BusyError, match="4 events in 10 s"):
+        shares.take("greedy", 9.9)
+    shares.take("modest", 9.9)
+    shares.take("greedy", 10.0)
+    with pytest.raises(BusyError):
+        shares.take("greedy", 10.5)
+
+
+def test_nobody_puts_more_on_a_node_than_can_be_removed_with_it(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Such a node could never leave the catalog."""
+    monkeypatch.setattr(desk.world.node.machine._rows, "limits", Limits(rows_for_one_command=5))
+    for command in (
+        c.AclBootstrap("root", hashed(ROOT)),
+        c.AclPutPolicy("web", '{"service": {"web": "write"}, "session": {"n1": "write"}}'),
+        c.AclPutToken("greedy", hashed(GREEDY), ("web",)),
+        c.Register("n1", "10.0.0.1"),
+    ):
+        assert isinstance(desk.answer(write(command), token=ROOT), Written)
+
+    def register(*ids: str) -> str:
+        services = tuple(c.ServiceDefinition(id, "web", port=len(ids)) for id in ids)
+        return type(
+            desk.answer(write(c.Register("n1", "", services=services, skip_node_update=True)), token=GREEDY)
+        ).__name__
+
+    session = c.CreateSession("s", "n1", node_checks=())
+    assert register("w1", "w2", "w3") == "Written"
+    assert register("w4", "w5", "w6") == "Error"
+    assert register("w4", "w5") == register("w3", "w4", "w5") == "Written"
+    assert "as can be removed with it" in expect(Error, desk.answer(write(session), token=GREEDY)).text
+    for number in range(9):  # those of locks are on no node
+        assert isinstance(
+            desk.answer(write(c.CreateSession(f"lock{number}", "", ttl_ms=9_000, node_checks=())), token=ROOT), Written
+        )
+        assert not desk.world.node.machine.outgrows_removal(c.CreateSession("next", "", ttl_ms=9_000, node_checks=()))
+    own = c.Register("n1", "", services=(c.ServiceDefinition("w6", "web"),), skip_node_update=True, run=c.AgentRun("r"))
+    assert not desk.world.node.machine.outgrows_removal(own)
+    assert desk.answer(write(c.Deregister("n1")), token=ROOT) == Written(c.Done(desk.world.node.machine.applied))
+
+
+def test_sessions_are_renewed_together(desk: Desk) -> None:
+    for name in ("s1", "s2", "s3"):
+        desk.write(c.CreateSession(name, "", ttl_ms=10_000, node_checks=()))
+    for _ in range(3):
+        desk.pass_time(6.0)
+        assert desk.answer(RenewSession("s1", ("gone", "s2"))) == Renewed(10_000, ("gone",))
+    assert [one.id for one in desk.world.node.machine.sessions_alive()] == ["s1", "s2"]
+    assert desk.answer(RenewSession("gone", ("s2",))) == Renewed(0, ("gone",))

@@ -1,0 +1,83 @@
+"""What operators are told about a server by its figures, and at which level its log tells something."""
+
+import re
+import time
+from pathlib import Path
+from typing import Any, cast
+
+import pytest
+
+from coordd.messages.diagnosis import troubles_of
+from coordd.messages.peer import HeartbeatResponse
+from coordd.raft.output import Fact
+from coordd.server.runtime.metrics import Observed, log_event
+from tests.unit.server.leader.test_server_health import Cluster
+from tests.unit.server.members.test_handshake import Log
+
+
+def test_a_server_without_trouble_and_one_of_an_older_version_say_nothing() -> None:
+    assert troubles_of("s1", {}) == []
+    assert troubles_of("s1", {"disk_full": False, "clock_ahead_seconds": 0.0, "entries_forgotten": 0}) == []
+
+
+def test_each_trouble_is_a_sentence() -> None:
+    figures = {"disk_full": True, "disk_lacks_bytes": 3 << 19, "clock_ahead_seconds": -90_000.0, "entries_forgotten": 7}
+    full, forgot, clock = troubles_of("s1", figures)
+    assert full == "s1: disk full, writes are refused there until 1.5 MiB more are free"
+    assert "7 entries that it had acknowledged" in forgot
+    assert clock == "s1: its clock is 25 h behind the others"
+    assert troubles_of("s1", {"disk_full": True}) == [
+        "s1: disk full, writes are refused there until some space is free"
+    ]
+
+
+def test_what_was_forgotten_before_this_start_stays_known() -> None:
+    observed = Observed()
+    observed.count(Fact("acknowledged entries are missing", {"missing": 7, "last": 3}))
+    assert observed.entries_forgotten == 7
+
+
+def test_the_leader_tells_of_its_own_troubles_and_of_others(tmp_path: Path) -> None:
+    cluster = Cluster(tmp_path / "a", 3)
+    node, now = cluster.world.node, cluster.world.now
+    leading = node.raft.replica.leading
+    assert leading is not None
+    assert cluster.watch.report(now).advice == ()
+    second, third = cluster.world.peers
+    node.reserve.whole = False
+    leading.peers[second].forgotten = 4
+    for _ in range(4):
+        for peer, wall in ((second, time.time()), (third, 4e9)):
+            node.clocks.heard(HeartbeatResponse(1, peer, node.raft.replica.me, 1, 1, 1, wall=wall))
+    advice = "\n".join(cluster.watch.report(now).advice)
+    assert "s1: disk full, writes are refused" in advice
+    assert "s2: it was started with an older copy" in advice
+    assert re.search(r"s3: its clock is \d+ days ahead of the others", advice)
+
+
+def test_a_disk_is_slow_after_three_slow_writes_in_a_row() -> None:
+    observed = Observed()
+    facts = [observed.written(seconds) for seconds in (0.7, 0.01, 0.7, 0.7, 0.7, 0.8, 0.01, 0.01)]
+    assert [fact and fact.name for fact in facts] == [None] * 4 + ["disk is slow", None, "disk is quick again", None]
+
+
+def test_a_slow_disk_is_told() -> None:
+    assert troubles_of("s1", {"disk_slow_seconds": 0.74}) == ["s1: its disk is slow: the last write took 0.7 s"]
+
+
+@pytest.mark.parametrize(
+    ("event", "level"),
+    [
+        ("snapshot failed", "warning"),
+        ("damaged state deleted", "warning"),
+        ("scrub given up", "warning"),
+        ("disk is slow", "warning"),
+        ("time of the cluster is wrong", "warning"),
+        ("disk full", "error"),
+        ("snapshot coming", "info"),
+    ],
+)
+def test_what_went_wrong_is_no_mere_information(event: str, level: str) -> None:
+    log = Log()
+    log_event(cast(Any, log), event, detail="why")
+    assert log.lines == [(level, event)]

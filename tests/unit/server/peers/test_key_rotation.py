@@ -1,0 +1,193 @@
+"""Which keys a member has while its pair is being changed, and when the old one goes."""
+
+import msgspec
+import pytest
+
+from coordd.errors import ConflictError
+from coordd.messages.client import ChangeKeyRequest, Ok, ServerInfo, Servers, ServersRequest
+from coordd.messages.entry import encode_configuration
+from coordd.raft.events import ChangeKey
+from coordd.raft.membership import changed
+from coordd.raft.output import Refusal
+from coordd.server.peers.key_rotation import announced, completed
+from coordd.server.peers.roster import Contact, Roster
+from coordd.types import Configuration, Member
+from tests.unit.server.builders import expect, hello, key, sid
+from tests.unit.server.requests.test_operator import code, text
+from tests.unit.server.support import Desk, finished, until, upgrade
+
+ONE, TWO, THREE = (sid(f"s{n}") for n in range(1, 4))
+OLD, NEW = key("s2"), key("new")
+
+
+def member(number: int) -> Member:
+    return Member(sid(f"s{number}"), f"s{number}:8310", f"s{number}:8311", key(f"s{number}"), True)
+
+
+BEFORE = Configuration("c1", "test", (member(1), member(2), member(3)))
+
+
+def after(configuration: Configuration, change: ChangeKey) -> Configuration:
+    return expect(Configuration, changed(configuration, change))
+
+
+BETWEEN = after(BEFORE, announced(BEFORE.members, TWO, NEW))
+AFTERWARDS = after(BETWEEN, ChangeKey(TWO, NEW))
+
+
+def keys(roster: Roster) -> set[str]:
+    """Who is let in, and reached."""
+    return set(roster.contacts())
+
+
+def following(configuration: Configuration, me: str = key("s1")) -> Roster:
+    roster = Roster(me, [])
+    roster.follow([configuration], [TWO])
+    return roster
+
+
+# --- the deciders -----------------------------------------------------------------------------------------------------
+
+
+def test_both_keys_count_until_the_new_one_is_in_use() -> None:
+    unused = {ONE: key("s1"), TWO: OLD}
+    assert completed(BETWEEN.members, lambda m: unused.get(m.id)) is None
+    used = unused | {TWO: NEW}
+    assert completed(BETWEEN.members, lambda m: used.get(m.id)) == ChangeKey(TWO, NEW)
+    assert completed(AFTERWARDS.members, lambda m: used.get(m.id)) is None
+
+
+def test_the_old_key_takes_the_new_one_back() -> None:
+    assert after(BETWEEN, announced(BETWEEN.members, TWO, OLD)) == BEFORE
+
+
+def test_a_key_belongs_to_one_server() -> None:
+    for taken in (key("s3"), NEW):
+        with pytest.raises(ConflictError, match="belongs to server"):
+            announced(BETWEEN.members, ONE, taken)
+
+
+def test_who_is_no_member_has_no_key() -> None:
+    assert changed(BEFORE, ChangeKey(sid("s9"), NEW)) is Refusal.UNKNOWN_SERVER
+
+
+def test_servers_of_the_released_version_read_the_same_bytes_while_no_key_changes() -> None:
+    """The configuration is part of the state, whose digests servers of all versions compare."""
+    assert b"next_key" not in encode_configuration(BEFORE) + encode_configuration(AFTERWARDS)
+    assert b"next_key" in encode_configuration(BETWEEN)
+
+
+# --- who is let in ----------------------------------------------------------------------------------------------------
+
+
+def test_others_accept_both_keys_and_then_the_new_one_alone() -> None:
+    roster = following(BETWEEN)
+    assert keys(roster) == {OLD, NEW, key("s3")}
+    assert roster.believes(TWO, OLD)
+    assert roster.believes(TWO, NEW)
+    assert roster.believes_hello(TWO, NEW)
+    assert not roster.believes(THREE, NEW)
+    roster.follow([AFTERWARDS], [TWO])
+    assert keys(roster) == {NEW, key("s3")}
+    assert not roster.believes(TWO, OLD)
+    assert not roster.believes_hello(TWO, OLD)
+
+
+@pytest.mark.parametrize("own", [OLD, NEW])
+def test_nobody_speaks_to_a_server_under_its_own_other_key(own: str) -> None:
+    roster = following(BETWEEN, me=own)
+    assert keys(roster) == {key("s1"), key("s3")}
+    assert roster.to_ask(listed=False) == {("s1:8311", key("s1")), ("s3:8311", key("s3"))}
+
+
+def test_who_was_away_is_told_of_new_keys_by_others() -> None:
+    roster = following(BEFORE)
+    roster.vouch(AFTERWARDS.members, 9)
+    assert keys(roster) == {OLD, NEW, key("s3")}
+    roster.follow([AFTERWARDS], [])
+    roster.vouch_no_more()
+    assert keys(roster) == {NEW, key("s3")}
+
+
+def test_a_server_that_has_moved_is_reached_there_under_both_keys() -> None:
+    roster = following(BETWEEN)
+    assert roster.greeted(TWO, NEW, "10.0.0.9:1")
+    assert roster.contacts()[NEW] == "10.0.0.9:1"
+
+
+def test_a_key_in_the_own_file_counts_beside_the_one_that_the_cluster_knows() -> None:
+    roster = Roster(key("s1"), [], {"s2": ("10.0.0.9:1", "10.0.0.9:2")}, {"s2": NEW})
+    roster.follow([BEFORE], [])
+    assert roster.contacts() == {OLD: "10.0.0.9:1", NEW: "10.0.0.9:1", key("s3"): "s3:8310"}
+    assert roster.believes(TWO, NEW)
+    roster.follow([AFTERWARDS], [])
+    assert keys(roster) == {NEW, key("s3")}
+
+
+# --- the leader -------------------------------------------------------------------------------------------------------
+
+
+def listed(desk: Desk, name: str) -> ServerInfo:
+    answer = expect(Servers, desk.answer(ServersRequest()))
+    return next(one for one in answer.servers if one.id.startswith(name))
+
+
+def test_the_leader_drops_the_old_key_when_it_hears_the_new_one(desk: Desk) -> None:
+    two = desk.world.peers[0]
+    assert "needs feature level 2" in text(desk.answer(ChangeKeyRequest("s2", NEW)))
+    upgrade(desk, 2)
+    assert isinstance(finished(desk, ChangeKeyRequest("s2", NEW)), Ok)
+    desk.pass_time(1)
+    assert (listed(desk, "s2").public_key, listed(desk, "s2").next_key) == (OLD, NEW)
+    desk.levels.heard(NEW, msgspec.structs.replace(hello(two), level=2, boot=7))
+    desk.pass_time(1)
+    assert listed(desk, "s2").next_key == NEW, "that is not its present life"
+    desk.levels.heard(NEW, msgspec.structs.replace(hello(two), level=2))
+    desk.levels._hellos.pop(OLD)
+    until(desk, lambda: listed(desk, "s2").public_key == NEW)
+    assert listed(desk, "s2").next_key == ""
+
+
+def test_the_answer_waits_until_the_server_itself_knows_its_key(desk: Desk) -> None:
+    upgrade(desk, 2)
+    desk.world.wire.cut = {desk.world.peers[0]}
+    number = desk.ask(ChangeKeyRequest("s2", NEW))
+    desk.pass_time(1)
+    assert listed(desk, "s2").next_key == NEW
+    assert desk.told.to(number) == []
+    desk.world.wire.cut = set()
+    until(desk, lambda: bool(desk.told.to(number)))
+
+
+def test_nobody_waits_for_a_server_that_is_down(desk: Desk) -> None:
+    """Its key pair may be lost: it can't start before the cluster knows another one."""
+    upgrade(desk, 2)
+    desk.world.wire.cut = {desk.world.peers[0]}
+    number = desk.ask(ChangeKeyRequest("s2", NEW))
+    desk.pass_time(4)
+    assert [type(body) for body in desk.told.to(number)] == [Ok]
+
+
+@pytest.mark.parametrize(
+    ("body", "expected"),
+    [
+        (ChangeKeyRequest("s9", NEW), "not-found"),
+        (ChangeKeyRequest("s2", "short"), "invalid"),
+        (ChangeKeyRequest("s2", key("s3")), "conflict"),
+    ],
+)
+def test_a_change_that_makes_no_sense_is_refused(desk: Desk, body: ChangeKeyRequest, expected: str) -> None:
+    upgrade(desk, 2)
+    assert code(desk.answer(body)) == expected
+
+
+# --- configuration files ----------------------------------------------------------------------------------------------
+
+
+def test_an_old_key_in_the_file_is_noticed_when_the_change_is_over() -> None:
+    roster = Roster(key("s1"), [Contact(f"s{n}", f"s{n}:1", f"s{n}:2", key(f"s{n}")) for n in (1, 2, 3, 4)])
+    assert not roster.listed_otherwise()
+    roster.follow([BETWEEN], [])
+    assert not roster.listed_otherwise()
+    roster.follow([AFTERWARDS], [])
+    assert roster.listed_otherwise() == {"s2"}

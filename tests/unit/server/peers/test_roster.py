@@ -1,0 +1,290 @@
+"""Who is let in, who is reached, and whose word is believed."""
+
+import itertools
+
+import msgspec
+import pytest
+
+from coordd.server.peers.roster import MOST_VOUCHED, Contact, Roster
+from coordd.types import Configuration, Member, ServerId
+from tests.unit.server.builders import key, sid
+
+ONE, TWO, THREE, FOUR = (sid(f"s{n}") for n in range(1, 5))
+
+
+def contact(name: str) -> Contact:
+    return Contact(name, f"{name}:8310", f"{name}:8311", key(name))
+
+
+def member(server: ServerId) -> Member:
+    name = server.partition("#")[0]
+    return Member(server, f"{name}:8310", f"{name}:8311", key(name), True)
+
+
+def configuration(*servers: ServerId) -> Configuration:
+    return Configuration("c1", "test", tuple(map(member, servers)))
+
+
+def unfounded() -> Roster:
+    return Roster(key("s1"), [contact("s1"), contact("s2"), contact("s3")])
+
+
+def founded() -> Roster:
+    roster = unfounded()
+    roster.follow([configuration(ONE, TWO, THREE)], [])
+    return roster
+
+
+@pytest.fixture
+def roster() -> Roster:
+    return founded()
+
+
+def test_before_there_is_a_cluster_the_list_decides() -> None:
+    roster = unfounded()
+    assert not roster.configured
+    assert roster.contacts() == {key("s2"): "s2:8310", key("s3"): "s3:8310"}
+    assert roster.believes(TWO, key("s2"))
+    assert not roster.believes(TWO, key("s3"))
+    assert not roster.believes(sid("s9"), key("s2"))
+    assert not roster.believes(sid("s9"), key("s9"))
+
+
+def test_a_hello_is_believed_under_the_name_that_belongs_to_the_key() -> None:
+    for roster in (unfounded(), founded()):
+        assert roster.believes_hello(TWO, key("s2"))
+        assert roster.believes_hello(sid("s2", 99), key("s2"))
+        assert not roster.believes_hello(TWO, key("s3"))
+        assert not roster.believes_hello(sid("s9"), key("s9"))
+
+
+def test_with_a_configuration_only_its_members_speak_each_under_its_own_key(roster: Roster) -> None:
+    assert roster.believes(TWO, key("s2"))
+    assert not roster.believes(TWO, key("s3"))
+    assert not roster.believes(sid("s2", 2), key("s2"))  # a wiped server is not the old one
+    roster.greeted(sid("s2", 2), key("s2"))
+    assert not roster.believes(sid("s2", 2), key("s2"))
+
+
+def test_the_list_has_no_weight_once_there_is_a_configuration() -> None:
+    roster = Roster(key("s1"), [contact("s1"), contact("s2"), contact("s4")])
+    roster.follow([configuration(ONE, TWO)], [])
+    assert set(roster.contacts()) == {key("s2")}
+    assert not roster.believes(FOUR, key("s4"))
+    assert roster.keys_of(FOUR) == ()
+
+
+def test_members_of_every_configuration_in_force_are_reached() -> None:
+    roster = unfounded()
+    roster.follow([configuration(ONE, TWO), configuration(ONE, THREE)], [])
+    assert set(roster.contacts()) == {key("s2"), key("s3")}
+
+
+def test_who_left_before_this_server_led_is_found_in_earlier_configurations() -> None:
+    roster = Roster(key("s1"), [])
+    roster.follow([configuration(ONE, TWO)], [TWO, THREE], [configuration(ONE, TWO, THREE)])
+    assert roster.keys_of(THREE) == (key("s3"),)
+    roster.follow([configuration(ONE, TWO)], [TWO], [configuration(ONE, TWO, THREE)])
+    assert roster.keys_of(THREE) == ()
+
+
+def test_who_is_departing_is_told_so_and_then_no_more(roster: Roster) -> None:
+    roster.follow([configuration(ONE, TWO)], [TWO, THREE])
+    assert roster.keys_of(THREE) == (key("s3"),)
+    assert key("s3") in roster.contacts()
+    assert roster.believes(THREE, key("s3"))
+    roster.follow([configuration(ONE, TWO)], [TWO])
+    assert roster.keys_of(THREE) == ()
+    assert key("s3") not in roster.contacts()
+    assert not roster.believes(THREE, key("s3"))
+
+
+def life(number: int, *, voter: bool, replaces: ServerId | None = None) -> Member:
+    """Of s3, each on another host, under one key."""
+    return Member(sid("s3", number), f"host{number}:1", f"host{number}:2", key("s3"), voter, not voter, replaces)
+
+
+def replacement(old: int, new: int) -> list[Configuration]:
+    """What the cluster goes through when s3 lost its disk."""
+    others = (member(ONE), member(TWO))
+    before, gone = life(old, voter=True), life(old, voter=False)
+    after, learner = life(new, voter=True), life(new, voter=False, replaces=before.id)
+    joint = Configuration("c1", "test", (*others, gone, after), (ONE, TWO, before.id), (before.id,))
+    return [
+        Configuration("c1", "test", (*others, before)),
+        Configuration("c1", "test", tuple(sorted((*others, before, learner), key=lambda m: m.id))),
+        msgspec.structs.replace(joint, members=tuple(sorted(joint.members, key=lambda m: m.id))),
+        Configuration("c1", "test", (*others, after)),
+    ]
+
+
+@pytest.mark.parametrize(("old", "new"), [(1, 2), (2, 1)])
+def test_of_two_lives_under_one_key_the_later_is_reached(old: int, new: int) -> None:
+    first, *later = configurations = replacement(old, new)
+    roster = Roster(key("s1"), [])
+    for committed, latest in itertools.pairwise(configurations):
+        for in_force in ([committed, latest], [latest]):
+            roster.follow(in_force, [])
+            assert roster.contacts()[key("s3")] == f"host{new}:1"
+    for told in later:
+        roster = Roster(key("s1"), [])
+        roster.follow([first], [])
+        roster.vouch(told.members, 9)
+        assert roster.contacts()[key("s3")] == f"host{new}:1"
+
+
+def test_a_departed_life_is_not_told_so_at_the_address_of_the_one_that_replaced_it() -> None:
+    """By a leader that was elected afterwards."""
+    configurations = replacement(1, 2)
+    roster = Roster(key("s1"), [])
+    roster.follow(configurations[-1:], [TWO, sid("s3", 2), sid("s3", 1)], configurations)
+    assert roster.contacts()[key("s3")] == "host2:1"
+    assert roster.keys_of(sid("s3", 1)) == ()
+
+
+def test_a_server_about_to_be_added_may_say_hello_and_nothing_else(roster: Roster) -> None:
+    roster.expect(contact("s4"))
+    assert roster.contacts()[key("s4")] == "s4:8310"
+    assert roster.is_expected(key("s4"))
+    assert not roster.is_expected(key("s2"))
+    assert roster.believes_hello(FOUR, key("s4"))
+    roster.greeted(FOUR, key("s4"))
+    assert roster.identity_under(key("s4")) == FOUR
+    assert roster.keys_of(FOUR) == (key("s4"),)
+    assert not roster.believes(FOUR, key("s4"))
+    roster.expect_no_more("s4")
+    assert key("s4") not in roster.contacts()
+    assert not roster.believes_hello(FOUR, key("s4"))
+
+
+def test_the_hello_of_an_earlier_life_does_not_add_a_server(roster: Roster) -> None:
+    roster.greeted(THREE, key("s3"))
+    roster.follow([configuration(ONE, TWO)], [])
+    roster.expect(contact("s3"))
+    assert roster.identity_under(key("s3")) is None
+    roster.greeted(sid("s3", 2), key("s3"))
+    assert roster.identity_under(key("s3")) == sid("s3", 2)
+
+
+def test_however_many_lives_are_claimed_one_is_remembered_for_each_key() -> None:
+    roster = unfounded()
+    for life in range(1, 1000):
+        roster.greeted(sid("s2", life), key("s2"))
+    assert roster.identity_under(key("s2")) == sid("s2", 999)
+    assert len(roster._learned) == 1
+
+
+def test_a_joining_server_believes_those_it_was_told_of() -> None:
+    roster = Roster(key("s4"), [])
+    assert roster.contacts() == {}
+    roster.vouch([member(ONE), member(TWO)], 1)
+    assert set(roster.contacts()) == {key("s1"), key("s2")}
+    assert roster.believes(ONE, key("s1"))
+
+
+def test_who_is_vouched_for_counts_like_a_member_until_it_is_no_more(roster: Roster) -> None:
+    roster.vouch([member(ONE), member(FOUR)], 9)
+    assert roster.contacts() == {key("s2"): "s2:8310", key("s3"): "s3:8310", key("s4"): "s4:8310"}
+    assert roster.believes(FOUR, key("s4"))
+    assert roster.believes_hello(FOUR, key("s4"))
+    assert not roster.believes(FOUR, key("s3"))
+    assert roster.name_of(key("s4")) == "s4"
+    roster.vouch_no_more()
+    assert set(roster.contacts()) == {key("s2"), key("s3")}
+    assert not roster.believes(FOUR, key("s4"))
+
+
+def test_nobody_vouches_a_member_of_the_own_configuration_away(roster: Roster) -> None:
+    roster.vouch(
+        [Member(TWO, "evil:1", "evil:2", key("s9"), True), Member(THREE, "new:1", "new:2", key("s3"), True)], 9
+    )
+    assert roster.believes(TWO, key("s2"))
+    assert roster.contacts()[key("s2")] == "s2:8310"
+    assert roster.contacts()[key("s3")] == "s3:8310"
+
+
+def test_of_two_who_vouch_the_newer_configuration_has_the_address() -> None:
+    old, new = member(FOUR), Member(FOUR, "new:1", "new:2", key("s4"), True)
+    for first, second in (((old, 5), (new, 9)), ((new, 9), (old, 5))):
+        roster = founded()
+        for told, index in (first, second):
+            roster.vouch([told, member(sid("s5", index))], index)
+        assert roster.contacts()[key("s4")] == "new:1"
+        assert roster.believes(sid("s5", 5), key("s5"))
+        assert roster.believes(sid("s5", 9), key("s5"))
+
+
+def test_however_many_are_vouched_for_the_last_are_let_in(roster: Roster) -> None:
+    for life in range(1, 1000):
+        roster.vouch([member(sid("s5", life))], life)
+    assert len(roster.vouched) == MOST_VOUCHED
+    assert roster.believes(sid("s5", 999), key("s5"))
+
+
+def test_who_may_be_asked_for_the_members() -> None:
+    roster = Roster(key("s1"), [contact("s1"), contact("s8")], {"s2": ("10.9.9.2:1", "10.9.9.2:2")})
+    roster.follow([configuration(ONE, TWO)], [])
+    roster.vouch([member(ONE), member(FOUR)], 9)
+    asked = {("10.9.9.2:2", key("s2")), ("s4:8311", key("s4"))}
+    assert roster.to_ask(listed=False) == asked
+    assert roster.to_ask(listed=True) == asked | {("s8:8311", key("s8"))}
+
+
+def test_names_for_the_log() -> None:
+    roster = Roster(key("s1"), [])
+    roster.follow([configuration(ONE, TWO)], [])
+    assert [roster.name_of(key("s2")), roster.name_of(key("s9"))] == ["s2", key("s9")]
+
+
+def test_rule_78_the_local_file_says_where_members_are_reached() -> None:
+    roster = Roster(key("s1"), [], {"s2": ("10.9.9.2:1", "10.9.9.2:2"), "s9": ("10.9.9.9:1", "10.9.9.9:2")})
+    roster.follow([configuration(ONE, TWO, THREE)], [])
+    assert roster.contacts() == {key("s2"): "10.9.9.2:1", key("s3"): "s3:8310"}
+    assert roster.addresses(member(TWO)) == ("10.9.9.2:1", "10.9.9.2:2")
+    assert roster.addresses(member(THREE)) == ("s3:8310", "s3:8311")
+    assert roster.believes(TWO, key("s2"))
+
+
+def test_a_key_that_the_file_no_longer_names_is_believed_no_more(roster: Roster) -> None:
+    for new_keys, keys in (({"s2": key("new")}, (key("s2"), key("new"))), ({}, (key("s2"),))):
+        roster.follow_file([], {}, new_keys)
+        assert roster.keys_of(TWO) == keys
+    changing = msgspec.structs.replace(member(TWO), next_key=key("next"))
+    roster.follow([Configuration("c1", "test", (member(ONE), changing))], [])
+    roster.follow_file([], {}, {})
+    assert roster.keys_of(TWO) == (key("s2"), key("next")), "so the cluster says"
+
+
+def test_rule_78_a_member_says_itself_where_it_is_reached_until_the_configuration_knows_more(roster: Roster) -> None:
+    roster.greeted(TWO, key("s2"), "10.9.9.2:1")
+    assert roster.contacts()[key("s2")] == "10.9.9.2:1"
+    roster.follow([configuration(ONE, TWO)], [])
+    assert roster.contacts() == {key("s2"): "10.9.9.2:1"}  # which has not heard of the move
+    moved = msgspec.structs.replace(member(TWO), raft_address="10.8.8.2:1")
+    roster.follow([Configuration("c1", "test", (member(ONE), moved))], [])
+    assert roster.contacts() == {key("s2"): "10.8.8.2:1"}
+
+
+def test_rule_78_a_server_without_a_configuration_hears_where_those_of_its_file_are_reached() -> None:
+    """Else it could not answer the leader from which it is to get one."""
+    roster = unfounded()
+    assert not roster.greeted(TWO, key("s2"), "s2:8310")
+    assert roster.greeted(TWO, key("s2"), "10.9.9.2:1")
+    assert not roster.greeted(TWO, key("s3"), "10.7.7.2:1")
+    assert roster.contacts() == {key("s2"): "10.9.9.2:1", key("s3"): "s3:8310"}
+    roster.follow([configuration(ONE, TWO)], [])
+    assert roster.contacts() == {key("s2"): "10.9.9.2:1"}  # which has not heard of the move
+
+
+def test_rule_78_nobody_says_where_others_are_reached() -> None:
+    roster = Roster(key("s1"), [], {"s2": ("10.9.9.2:1", "10.9.9.2:2")})
+    roster.follow([configuration(ONE, TWO, THREE)], [])
+    roster.greeted(THREE, key("s3"), "10.9.9.3:1")
+    known = roster.contacts()
+    roster.greeted(TWO, key("s2"), "10.7.7.2:1")  # the local file has the last word
+    roster.greeted(THREE, key("s2"), "10.7.7.2:1")
+    roster.greeted(TWO, key("s3"), "10.7.7.2:1")
+    roster.greeted(sid("s3", 2), key("s3"), "10.7.7.2:1")  # another life
+    for useless in ("", "0", "a name:1", "10.7.7.2:99999"):
+        roster.greeted(THREE, key("s3"), useless)
+    assert roster.contacts() == known

@@ -1,0 +1,1275 @@
+"""Every request kind through the one door: who may, what the answer is, and that nothing a client sends can hurt."""
+
+from collections.abc import Callable, Iterator
+from hashlib import sha256
+from typing import Any, get_args
+
+import msgspec
+import pytest
+
+from coordd.messages import acl, acl_query, archive, groups, keyspace, levels, mirror
+from coordd.messages import command as c
+from coordd.messages import prepared_query as p
+from coordd.messages import query as q
+from coordd.messages.archive import FollowLog, SaveRequest
+from coordd.messages.autopilot import Autopilot, GetAutopilot, SetAutopilot
+from coordd.messages.client import (
+    AddServerRequest,
+    AgentBeat,
+    BeatTaken,
+    Body,
+    BootstrapRequest,
+    ChangeKeyRequest,
+    Credit,
+    Error,
+    HealthRequest,
+    Info,
+    InfoRequest,
+    Keepalive,
+    LogRequest,
+    LogTail,
+    MoveServerRequest,
+    Ok,
+    Read,
+    ReadResult,
+    RemoveServersRequest,
+    Renewed,
+    RenewSession,
+    ReplyBody,
+    Request,
+    Servers,
+    ServersRequest,
+    Subscribe,
+    TransferRequest,
+    Unsubscribe,
+    View,
+    Write,
+    Written,
+)
+from coordd.messages.codec import MAX_COMMAND_BYTES, MAX_VALUE_BYTES, elsewhere, encode_request
+from coordd.messages.coordinate import Coordinate, UpdateCoordinates
+from coordd.messages.datacenter import (
+    DatacentersRequest,
+    Elsewhere,
+    InviteDatacenter,
+    JoinDatacenter,
+    LeaveDatacenter,
+    RenewDatacenter,
+    ServerElsewhere,
+)
+from coordd.messages.entry import CommandHeader, encode_command
+from coordd.messages.event import FireEvent, ListEvents
+from coordd.messages.lock import GetLockGraph, ListSessionLocks, LostLock, WantedLock
+from coordd.messages.peer import AppendEntries, ReadIndexRequest, ReadIndexResponse
+from coordd.messages.timeline import BringPast, ListTimeline, NoteLeader
+from coordd.messages.usage import GetUsage
+from coordd.messages.value_count import MOST_VALUES
+from coordd.server.requests.writes import RESET_FILE
+from coordd.state.locks.sessions import SessionAlive
+from coordd.types import LogSlice
+from tests.unit.server import support
+from tests.unit.server.builders import expect, hello, key, put, write
+from tests.unit.server.conftest import MakeDesk
+from tests.unit.server.support import Desk, healthy, until
+
+ROOT, NOBODY, USER = "root-secret-0001", "nobody-secret-0002", "user-secret-0003"
+SECRETS = (ROOT, NOBODY, USER)
+SUBSCRIBER = b"subscriber"
+"""A connection: other tests on the same server ask from one without subscriptions."""
+RULES = '{"key_prefix": {"mine/": "write"}, "node": {"n1": "write"}, "session": {"n1": "write"}}'
+
+
+def hashed(secret: str) -> bytes:
+    return sha256(secret.encode()).digest()
+
+
+def secured(make_desk: MakeDesk) -> Desk:
+    """ACLs are on. ROOT may do everything, NOBODY nothing, USER a little. There are a node, a service, a session, a key."""
+    desk: Desk = make_desk()
+    for number, peer in enumerate(desk.world.peers, start=2):
+        said = msgspec.structs.replace(hello(peer), level=levels.SUPPORTED, boot=1)
+        desk.levels.heard(key(f"s{number}"), said)
+    desk.side.tick(desk.now)
+    desk.run()
+    assert desk.world.node.machine.feature_level == levels.SUPPORTED
+    commands: list[c.Command] = [
+        c.AclBootstrap("root", hashed(ROOT)),
+        c.AclPutPolicy("some", RULES),
+        c.AclPutToken("nobody", hashed(NOBODY)),
+        c.AclPutToken("user", hashed(USER), ("some",)),
+        c.Register("n1", "10.1.1.1", services=(c.ServiceDefinition("web1", "web"),)),
+        c.CreateSession("session1", "n1", ttl_ms=20_000, node_checks=()),
+        c.KvPut("mine/a", b"1"),
+        c.KvPut("other/a", b"1"),
+    ]
+    for command in commands:
+        body = expect(Written, desk.answer(write(command), token=ROOT))
+        assert isinstance(body.result, c.Done), body
+    raise_level(desk)
+    later: tuple[c.Command, ...] = (
+        p.PutPreparedQuery("query1", p.PreparedQuery("web", "some")),
+        FireEvent("event1", "deploy"),
+        UpdateCoordinates((("n1", Coordinate()),)),
+        keyspace.SetHistory(),
+        keyspace.KvChange(keyspace.Put("other/new", b"1")),
+    )
+    for command in later:
+        assert code(desk.answer(write(command), token=ROOT)) == "Written"
+    return desk
+
+
+@pytest.fixture(scope="module")
+def refusing(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Desk]:
+    """A secured one for all tests that leave the state as it is: they read, or are refused."""
+    desk = Desk(tmp_path_factory.mktemp("refusing"), 3)
+    desk.lead()
+    yield secured(lambda: desk)
+    desk.close()
+
+
+@pytest.fixture
+def guarded(make_desk: MakeDesk) -> Desk:
+    return secured(make_desk)
+
+
+def raise_level(desk: Desk) -> None:
+    """As the leader does once all servers support it."""
+    desk.side.writes.propose(c.RaiseFeatureLevel(desk.world.node.raft.replica.term, levels.SUPPORTED), desk.now)
+    desk.run()
+
+
+def code(body: ReplyBody) -> str:
+    if isinstance(body, Written) and isinstance(body.result, q.Transacted) and body.result.errors:
+        return body.result.errors[0].code
+    return body.code if isinstance(body, Error) else type(body).__name__
+
+
+ELSEWHERE = (ServerElsewhere("10.2.0.1:8311", key("s1")),)
+COMMANDS: dict[type, c.Command] = {
+    type(command): command
+    for command in (
+        c.KvPut("other/a", b"2"),
+        c.KvDelete("other/a"),
+        c.KvDeleteTree("mi"),  # everything beneath, not only what the token may write
+        c.Register("n2", "10.1.1.2"),
+        c.Deregister("n1"),
+        UpdateCoordinates((("n1", Coordinate()),)),
+        c.SetNodeStatus(1, (c.NodeStatus("n1", "passing"),)),
+        c.CreateSession("session2", "n1"),
+        c.DestroySession("session1"),
+        c.ExpireSessions(1, (("session1", 1),)),
+        c.LockAcquire("lock", "session1"),
+        c.LockRelease("lock", 1),
+        c.LockCancel("lock", "session1"),
+        c.AcquireLocks("session1", (WantedLock("lock"),)),
+        c.ReleaseLocks("session1", ("lock",)),
+        c.ForceLockRelease("lock", "reason"),
+        c.RegisterClient(),
+        c.ExpireClients(1, (1,)),
+        c.AclBootstrap("again", bytes(32)),
+        c.AclPutPolicy("p", "{}"),
+        c.AclDeletePolicy("some"),
+        c.AclPutToken("t", bytes(32)),
+        c.AclDeleteToken("root"),
+        c.RaiseFeatureLevel(1, 1),
+        c.Transaction((c.Step(change=c.KvPut("other/a", b"2")),)),
+        p.PutPreparedQuery("query2", p.PreparedQuery("web", "new")),
+        p.DeletePreparedQuery("query1"),
+        FireEvent("event2", "deploy"),
+        acl.AclConfigure("allow"),
+        acl.AclStart("again", bytes(32)),
+        acl.AclSetPolicy("p", "p", "{}"),
+        acl.AclRemovePolicy("some"),
+        acl.AclSetRole("r", "r"),
+        acl.AclRemoveRole("r"),
+        acl.AclSetToken("t", bytes(32)),
+        acl.AclEnrol("e", bytes(32), "n9"),
+        acl.AclExpireTokens(1, (("user", 1),)),
+        acl.AclSetMethod("m", "jwt"),
+        acl.AclRemoveMethod("m"),
+        acl.AclSetBindingRule("b", "m", "role", "r"),
+        acl.AclRemoveBindingRule("b"),
+        SetAutopilot(Autopilot()),
+        archive.BeginRestore("r", archive.ArchiveInfo(1, 1, 0, 1, False)),
+        archive.RestoreRows("r", 0, b""),
+        archive.FinishRestore("r", 0),
+        archive.ClearRestore(),
+        keyspace.KvChange(keyspace.Put("other/a", b"2")),
+        keyspace.SetHistory(),
+        keyspace.CompactHistory(1),
+        InviteDatacenter(bytes(32), 1 << 62),
+        JoinDatacenter("dc2", "c2", ELSEWHERE, "dc1"),
+        RenewDatacenter("dc2", "c2", ELSEWHERE),
+        LeaveDatacenter("dc2"),
+        mirror.FollowKeys("other/", "dc2"),
+        mirror.PromoteKeys("other/"),
+        mirror.UnfollowKeys("other/"),
+        mirror.ForgetAside("other/"),
+        mirror.YieldKeys("other/", "dc2", 1, "x", "x:0"),
+        mirror.CopyKeys("other/", "dc2"),
+        NoteLeader(1, "s1"),
+        BringPast(1),
+        groups.AddGroup("metrics", "dc1", "a secret of the group"),
+        groups.RemoveGroup("metrics"),
+        groups.MoveKeys("other/", "metrics"),
+        groups.BelongTo("main", "c1", ELSEWHERE, "metrics", "token"),
+        groups.EndMove("other/"),
+    )
+}
+FREE_COMMANDS = {c.AclBootstrap, acl.AclStart, acl.AclEnrol}
+"""It asks for no permission: it works once, and is refused when it is applied."""
+INTERNAL = {
+    c.SetNodeStatus,
+    c.ExpireSessions,
+    c.ExpireClients,
+    c.RaiseFeatureLevel,
+    acl.AclExpireTokens,
+    mirror.CopyKeys,
+    NoteLeader,
+    groups.BelongTo,
+    groups.EndMove,
+}
+
+QUERIES: dict[type, q.Query] = {
+    type(query): query
+    for query in (
+        q.KvGet("other/a"),
+        q.KvList(""),
+        q.ListNodes(),
+        q.NodeCatalog("n1"),
+        q.ListServices(),
+        q.ServiceHealth("web"),
+        q.ListChecks(),
+        q.ListCoordinates(),
+        q.ListSessions(),
+        q.ListLocks(),
+        ListSessionLocks("session1"),
+        GetLockGraph(),
+        q.ListPolicies(),
+        q.ListTokens(),
+        q.ResolveToken(),
+        q.ReadTransaction((c.Step(look=c.Look("key", "other/a")),)),
+        p.ListPreparedQueries(),
+        p.FindPreparedQuery("some"),
+        ListEvents(),
+        acl_query.ListRoles(),
+        acl_query.OwnToken(),
+        acl_query.ExplainTokens(),
+        acl_query.ListAuthMethods(),
+        acl_query.ListBindingRules(),
+        GetAutopilot(),
+        GetUsage(),
+        keyspace.KvRead(keyspace.ReadRange("other/a")),
+        keyspace.ListKvEvents("other/new"),
+        keyspace.GetHistory(),
+        mirror.ReadCopy("other/", mirror.CopiedTo()),
+        mirror.ListCopies(),
+        mirror.ListAside("other/"),
+        ListTimeline(),
+        groups.ListGroups(),
+    )
+}
+ACL_QUERIES = {acl_query.ExplainTokens, acl_query.ListRoles, acl_query.ListAuthMethods, acl_query.ListBindingRules}
+KEYSPACE_QUERIES = {keyspace.KvRead, keyspace.ListKvEvents, keyspace.GetHistory, mirror.ReadCopy, mirror.ListAside}
+ASKING = {q.KvGet, GetAutopilot, GetUsage, q.ListPolicies, q.ListTokens} | KEYSPACE_QUERIES | ACL_QUERIES
+"""Queries that are refused without a permission; in the others the rows one may not see are left out."""
+OPEN = {q.ResolveToken, acl_query.OwnToken, p.FindPreparedQuery, groups.ListGroups}
+"""Queries that everybody may ask."""
+
+BODIES: dict[type, tuple[Body, str]] = {
+    Write: (write(c.KvPut("other/a", b"2")), "denied"),
+    Read: (Read(q.KvGet("other/a")), "denied"),
+    Subscribe: (Subscribe(1, q.KvGet("other/a")), "denied"),
+    Credit: (Credit(1), ""),
+    Unsubscribe: (Unsubscribe(1), "Ok"),
+    Keepalive: (Keepalive(), "not-found"),
+    RenewSession: (RenewSession("session1"), "denied"),
+    AgentBeat: (AgentBeat("n1"), "denied"),
+    ServersRequest: (ServersRequest(), "Servers"),
+    InfoRequest: (InfoRequest(), "denied"),
+    BootstrapRequest: (BootstrapRequest(), "denied"),
+    AddServerRequest: (AddServerRequest("s4", "10.0.0.4:1", "10.0.0.4:2", key("s4")), "denied"),
+    RemoveServersRequest: (RemoveServersRequest(("s2",)), "denied"),
+    MoveServerRequest: (MoveServerRequest("s2", "10.1.0.2:1"), "denied"),
+    ChangeKeyRequest: (ChangeKeyRequest("s2", key("new")), "denied"),
+    TransferRequest: (TransferRequest(), "denied"),
+    LogRequest: (LogRequest(), "denied"),
+    HealthRequest: (HealthRequest(), "denied"),
+    SaveRequest: (SaveRequest(), "denied"),
+    FollowLog: (FollowLog(0, 0), "denied"),
+    DatacentersRequest: (DatacentersRequest(), "Datacenters"),
+    Elsewhere: (elsewhere("dc2", Read(q.KvGet("other/a"))), "no-path"),
+    acl_query.Login: (acl_query.Login("none", b"x", "a", bytes(32)), "denied"),
+}
+"""Each kind of request, and what somebody without rights is told."""
+
+
+def test_the_tables_name_every_kind() -> None:
+    assert set(COMMANDS) == set(get_args(c.Command))
+    assert set(QUERIES) == set(get_args(q.Query))
+    assert set(BODIES) == set(get_args(Body))
+
+
+def state(desk: Desk) -> list[bytes]:
+    """Everything but the position in the log."""
+    connection = desk.world.node.machine._connection
+    tables = [name for (name,) in connection.execute("SELECT name FROM sqlite_schema WHERE type = 'table'")]
+    keep = sorted(name for name in tables if name not in ("meta", "digests", "clients"))
+    return [repr(connection.execute(f"SELECT * FROM {name}").fetchall()).encode() for name in keep]
+
+
+@pytest.mark.parametrize("token", [NOBODY, ""])
+@pytest.mark.parametrize("kind", COMMANDS, ids=lambda kind: kind.__name__)
+def test_no_command_passes_without_its_permission(refusing: Desk, kind: type, token: str) -> None:
+    before, last = state(refusing), refusing.world.node.raft.replica.log.last
+    body = refusing.answer(write(COMMANDS[kind]), token=token)
+    if kind in FREE_COMMANDS:
+        assert code(body) == "Written"
+    else:
+        assert code(body) == "denied"
+        assert refusing.world.node.raft.replica.log.last == last  # refused before it was proposed
+    assert state(refusing) == before
+    assert not any(secret in repr(body) for secret in SECRETS)
+
+
+@pytest.mark.parametrize("kind", sorted(INTERNAL, key=str), ids=lambda kind: kind.__name__)
+def test_what_only_a_leader_proposes_is_denied_even_to_a_management_token(refusing: Desk, kind: type) -> None:
+    assert code(refusing.answer(write(COMMANDS[kind]), token=ROOT)) == "denied"
+
+
+@pytest.mark.parametrize("kind", sorted(set(COMMANDS) - INTERNAL, key=str))
+def test_a_management_token_may_do_the_rest(guarded: Desk, kind: type) -> None:
+    assert code(guarded.answer(write(COMMANDS[kind]), token=ROOT)) == "Written"
+
+
+@pytest.mark.parametrize("consistency", ["default", "consistent", "stale", "subscription"])
+@pytest.mark.parametrize("kind", QUERIES, ids=lambda kind: kind.__name__)
+def test_no_query_shows_what_a_token_may_not_see(refusing: Desk, kind: type, consistency: Any) -> None:
+    asked = Subscribe(1, QUERIES[kind]) if consistency == "subscription" else Read(QUERIES[kind], consistency)
+    body = refusing.answer(asked, token=NOBODY, connection=SUBSCRIBER)
+    if kind in ASKING:
+        assert code(body) == "denied"
+    elif kind not in OPEN:
+        assert isinstance(body, ReadResult | View)
+        if isinstance(body.value, q.Transacted):
+            assert body.value.keys == ()
+        else:
+            rows, *more = msgspec.structs.astuple(body.value)
+            assert rows == ()
+            assert not any(more)
+    asked = Subscribe(2, QUERIES[kind]) if consistency == "subscription" else asked
+    whole = refusing.answer(asked, token=ROOT, connection=SUBSCRIBER)
+    assert isinstance(whole, ReadResult | View)
+    if (
+        kind
+        not in {
+            q.ListLocks,
+            ListSessionLocks,
+            GetLockGraph,
+            q.ListChecks,
+            mirror.ListCopies,
+            mirror.ListAside,
+            groups.ListGroups,
+        }
+        | ACL_QUERIES
+    ):
+        assert msgspec.structs.astuple(whole.value)[0] != ()
+    assert not any(secret in repr(shown) for shown in (body, whole) for secret in SECRETS)
+
+
+@pytest.mark.parametrize("kind", BODIES, ids=lambda kind: kind.__name__)
+def test_each_kind_of_request_is_judged(refusing: Desk, kind: type) -> None:
+    body, expected = BODIES[kind]
+    number = refusing.ask(body, token=NOBODY)
+    answers = refusing.told.to(number)
+    assert [code(answer) for answer in answers] == ([expected] if expected else [])
+
+
+@pytest.mark.parametrize("kind", BODIES, ids=lambda kind: kind.__name__)
+def test_an_unknown_token_is_refused_and_never_repeated(refusing: Desk, kind: type) -> None:
+    guess = "guess-secret-9999"
+    number = refusing.ask(BODIES[kind][0], token=guess)
+    free = (Credit, Unsubscribe, Keepalive, ServersRequest, Elsewhere, DatacentersRequest)
+    answers = [code(answer) for answer in refusing.told.to(number)]
+    assert answers == ([BODIES[kind][1]] if BODIES[kind][1] and kind in free else [] if kind is Credit else ["denied"])
+    assert guess not in repr(refusing.told.bodies)
+
+
+def test_a_denied_writer_is_told_what_is_missing(guarded: Desk) -> None:
+    body = expect(Error, guarded.answer(write(c.KvPut("other/a", b"2")), token=USER))
+    assert body.text == "permission denied: token with AccessorID 'user' lacks permission 'key:write' on \"other/a\""
+
+
+def test_a_narrow_token_may_do_just_that(guarded: Desk) -> None:
+    assert code(guarded.answer(write(c.KvPut("mine/b", b"2")), token=USER)) == "Written"
+    assert code(guarded.answer(AgentBeat("n1"), token=USER)) == "BeatTaken"
+    assert code(guarded.answer(AgentBeat("n2"), token=USER)) == "denied"
+    assert code(guarded.answer(RenewSession("session1"), token=USER)) == "Renewed"
+
+
+def test_an_operator_does_not_choose_the_secret_of_a_group(guarded: Desk) -> None:
+    for command in (c.AclPutPolicy("o", '{"operator": "write"}'), c.AclPutToken("o", hashed("operator"), ("o",))):
+        guarded.answer(write(command), token=ROOT)
+    assert code(guarded.answer(write(groups.AddGroup("tmp", "dc1", "x" * 32)), token="operator")) == "Written"
+    (row,) = guarded.world.node.machine.groups()
+    for secret in ("x" * 32, row.secret):
+        assert code(guarded.answer(Read(q.KvGet("other/a")), token=secret)) == "denied"
+        assert code(guarded.answer(write(c.KvPut("other/a", b"2")), token=secret)) == "denied"
+    assert code(guarded.answer(Read(mirror.ReadCopy("other/", mirror.CopiedTo())), token="x" * 32)) == "denied"
+
+
+def test_anybody_is_told_how_a_server_does_as_etcd_tells_it(guarded: Desk) -> None:
+    told = expect(Servers, guarded.answer(ServersRequest(state=True)))
+    assert told.state is not None
+    assert (told.state.applied, told.state.disk_full) == (guarded.world.node.machine.applied, False)
+
+
+def test_a_transaction_names_the_steps_that_its_token_may_not_take(guarded: Desk) -> None:
+    steps = (c.Step(change=c.KvPut("mine/a", b"2")), c.Step(change=c.KvPut("other/a", b"2")))
+    body = expect(Written, guarded.answer(write(c.Transaction(steps)), token=USER))
+    assert isinstance(body.result, q.Transacted)
+    (error,) = body.result.errors
+    assert (error.step, error.code) == (1, "denied")
+    assert error.text.endswith("""lacks permission 'key:write' on "other/a\"""")
+    assert code(guarded.answer(write(c.Transaction(steps[:1])), token=USER)) == "Written"
+    shown = expect(
+        Written, guarded.answer(write(c.Transaction((steps[0], c.Step(look=c.Look("key", "other/a"))))), token=USER)
+    )
+    assert isinstance(shown.result, q.Transacted)
+    assert (shown.result.errors, shown.result.keys) == ((), ())
+
+
+def test_a_transaction_of_too_many_steps_is_refused_before_it_is_judged(make_desk: MakeDesk) -> None:
+    desk, steps = make_desk(), (c.Step(),) * 257
+    last = desk.world.node.raft.replica.log.last
+    assert code(desk.answer(write(c.Transaction(steps)))) == "invalid"
+    assert code(desk.answer(Read(q.ReadTransaction(steps)))) == "invalid"
+    assert desk.world.node.raft.replica.log.last == last
+
+
+def test_before_bootstrap_everything_is_allowed_but_what_only_leaders_do(desk: Desk) -> None:
+    assert code(desk.answer(write(c.KvPut("a", b"1")))) == "Written"
+    assert code(desk.answer(InfoRequest())) == "Info"
+    assert code(desk.answer(write(c.ExpireClients(1, ())))) == "denied"
+
+
+# --- a state that is too old to know a token ---------------------------------------------------------------------------
+
+NEW = "new-secret-0004"
+
+
+@pytest.fixture
+def lagging(guarded: Desk) -> Desk:
+    """ACLs are on, and another server leads, which has acknowledged something since that has not come here yet."""
+    guarded.world.depose()
+    guarded.run()
+    return guarded
+
+
+def tell_index(desk: Desk) -> None:
+    """The leader is asked for an index, and tells one above what is here."""
+    world = desk.world
+    desk.turn()
+    (request,) = [message for message in world.wire.sent if isinstance(message, ReadIndexRequest)]
+    missing = world.node.raft.replica.log.last + 1
+    response = ReadIndexResponse(request.term, world.peers[0], world.me, request.request, missing)
+    world.node.receive(response, desk.now)
+    desk.run()
+
+
+def catch_up(desk: Desk, entry: bytes) -> None:
+    """And then it sends what is missing."""
+    tell_index(desk)
+    world = desk.world
+    log, leader, term = world.node.raft.replica.log, world.peers[0], world.node.raft.replica.term
+    missing = log.last + 1
+    entries = LogSlice(missing, [entry], ((missing, term),))
+    world.node.receive(
+        AppendEntries(term, leader, world.me, 1, log.last, log.term(log.last) or 0, missing, entries), desk.now
+    )
+    desk.run()
+
+
+def new_token() -> bytes:
+    return encode_command(CommandHeader(1, 0, 0, 0), c.encode(c.AclPutToken("new", hashed(NEW), ("some",))))
+
+
+@pytest.mark.parametrize(
+    "asked",
+    [Read(q.KvGet("mine/a"), "consistent"), Read(q.KvGet("mine/a"), "stale"), Subscribe(1, q.KvGet("mine/a"))],
+    ids=["consistent", "stale", "subscription"],
+)
+def test_a_token_that_was_acknowledged_is_not_denied_by_a_server_that_lags(lagging: Desk, asked: Body) -> None:
+    number = lagging.put_in(asked, token=NEW)
+    catch_up(lagging, new_token())
+    (answer,) = lagging.told.to(number)
+    assert isinstance(answer, ReadResult | View), answer
+    assert isinstance(answer.value, q.KvPairs)
+    assert answer.value.pairs[0].value == b"1"
+
+
+@pytest.mark.parametrize("credit", [8, 0])
+@pytest.mark.parametrize("kind", [Read, Subscribe])
+def test_who_has_no_valid_token_is_denied_once_that_is_sure(lagging: Desk, kind: type, credit: int) -> None:
+    query = q.KvGet("mine/a")
+    number = lagging.put_in(Read(query, "consistent") if kind is Read else Subscribe(1, query, credit), token="guess")
+    catch_up(lagging, put("mine/a"))
+    assert [code(answer) for answer in lagging.told.to(number)] == ["denied"]
+    assert (len(lagging.side.watches), len(lagging.side.reads.places)) == (0, 0)
+
+
+def test_a_default_read_under_a_new_token_is_sent_on_to_the_leader(lagging: Desk) -> None:
+    assert code(lagging.answer(Read(q.KvGet("mine/a")), token=NEW)) == "not-leader"
+
+
+@pytest.mark.parametrize("asked", [Subscribe(1, q.KvGet("mine/a")), AgentBeat("n1")], ids=["subscription", "beat"])
+def test_who_is_in_doubt_is_sent_elsewhere_if_the_state_stays_old(lagging: Desk, asked: Body) -> None:
+    number = lagging.put_in(asked, token=NEW, budget_ms=3_600_000)
+    tell_index(lagging)
+    assert lagging.told.to(number) == []
+    term = lagging.world.node.raft.replica.term
+    for _ in range(52):  # the leader lives, and sends nothing
+        lagging.world.depose(term)
+        lagging.pass_time(0.1)
+    assert [code(answer) for answer in lagging.told.to(number)] == ["timed-out"]
+    assert (len(lagging.side.watches), len(lagging.side.reads.places)) == (0, 0)
+
+
+def test_doubtful_subscriptions_share_the_limit_of_reads(make_desk: MakeDesk) -> None:
+    desk = make_desk(pending_reads=64)
+    desk.ask(write(c.AclBootstrap("root", hashed(ROOT))))
+    desk.world.answering = False
+    numbers = [desk.put_in(Subscribe(n, q.KvGet("a")), token=NEW) for n in range(17)]
+    desk.run()
+    assert [code(answer) for answer in desk.told.to(numbers[16])] == ["busy"], "the connection has its quarter"
+    assert len(desk.side.watches) == 16
+
+
+def wait_for_what_never_comes(desk: Desk, connections: int) -> list[str]:
+    """Each asks once, without a token. What they were told."""
+    asked = Read(q.KvList("x"), "stale", index=1 << 62, wait_ms=600_000)
+    numbers = [desk.put_in(asked, budget_ms=3_600_000, connection=b"%d" % n) for n in range(connections)]
+    desk.run()
+    return [code(answer) for number in numbers for answer in desk.told.to(number)]
+
+
+def test_strangers_leave_places_to_those_with_a_token(make_desk: MakeDesk) -> None:
+    desk = make_desk(watches=16)
+    desk.ask(write(c.AclBootstrap("root", hashed(ROOT))))
+    assert wait_for_what_never_comes(desk, 16) == ["busy"] * 12
+    assert code(desk.answer(Subscribe(1, q.KvGet("a")), token=ROOT)) == "View"
+
+
+def test_without_acls_everybody_may_take_what_is_free(make_desk: MakeDesk) -> None:
+    assert wait_for_what_never_comes(make_desk(watches=16), 16) == []
+
+
+def test_a_doubtful_subscription_that_was_replaced_is_not_judged(lagging: Desk) -> None:
+    number = lagging.put_in(Subscribe(1, q.KvGet("mine/a")), token=NEW)
+    again = lagging.put_in(Subscribe(1, q.KvGet("mine/a")), token=USER)
+    catch_up(lagging, new_token())
+    assert lagging.told.to(number) == []
+    assert {code(answer) for answer in lagging.told.to(again)} == {"View"}
+    assert len(lagging.side.watches) == 1
+
+
+def test_an_agent_with_a_new_token_is_not_denied_by_a_server_that_lags(lagging: Desk) -> None:
+    number = lagging.put_in(AgentBeat("n1"), token=NEW)
+    catch_up(lagging, new_token())
+    assert [code(answer) for answer in lagging.told.to(number)] == ["BeatTaken"]
+
+
+@pytest.mark.parametrize("asked", [write(c.KvPut("mine/a", b"2")), RenewSession("session1"), Read(q.KvGet("mine/a"))])
+def test_a_leader_that_may_have_been_deposed_denies_nothing(guarded: Desk, asked: Body) -> None:
+    guarded.world.answering = False
+    guarded.world.now += 0.25  # longer than the lease
+    number = guarded.ask(asked, token=NEW)
+    assert guarded.told.to(number) == []
+    guarded.world.depose()
+    guarded.run()
+    assert [code(answer) for answer in guarded.told.to(number)] == ["no-leader"]
+
+
+def test_a_denial_is_not_told_when_the_lease_ran_out_over_it(guarded: Desk) -> None:
+    machine = guarded.world.node.machine
+    authorizer = machine.authorizer
+
+    def slow(secret: str) -> object:
+        guarded.world.now += 0.25  # the process stood still
+        machine.authorizer = authorizer  # type: ignore[method-assign]
+        return authorizer(secret)
+
+    machine.authorizer = slow  # type: ignore[method-assign,assignment]
+    number = guarded.put_in(Read(q.KvGet("mine/a")), token=NEW)
+    guarded.side.take_in(guarded.clock)
+    assert guarded.told.to(number) == []
+    guarded.run()
+    assert [code(answer) for answer in guarded.told.to(number)] == ["denied"]
+
+
+# --- writes -----------------------------------------------------------------------------------------------------------
+
+
+def test_a_write_is_answered_when_it_is_applied(desk: Desk) -> None:
+    number = desk.put_in(write(c.KvPut("a", b"1")))
+    desk.turn()
+    assert desk.told.to(number) == []
+    desk.run()
+    expect(Written, *desk.told.to(number))
+
+
+def test_a_numbered_write_takes_effect_once(desk: Desk) -> None:
+    registered = expect(Written, desk.answer(write(c.RegisterClient("me"))))
+    client = registered.result.index
+    bodies = [desk.answer(write(c.KvPut("a", b"1"), client=client, number=1, lowest=1)) for _ in range(3)]
+    assert bodies[0] == bodies[1] == bodies[2]
+    assert code(desk.answer(write(c.RegisterClient(), client=client, number=2, lowest=1))) == "invalid"
+
+
+@pytest.mark.parametrize("field", ["client", "number", "lowest"])
+@pytest.mark.parametrize("number", [-1, -(1 << 63), 1 << 63, (1 << 64) - 1])
+def test_numbers_out_of_range_are_refused_and_harm_nobody(desk: Desk, field: str, number: int) -> None:
+    body = desk.answer(write(c.KvPut("a", b"1"), **{"client": 1, "number": 1, "lowest": 1, field: number}))
+    assert code(body) == "invalid"
+    assert code(desk.answer(write(c.KvPut("a", b"1")))) == "Written"
+
+
+def test_a_deadline_that_has_passed_proposes_nothing(desk: Desk) -> None:
+    last = desk.world.node.raft.replica.log.last
+    for budget in (0, -5):
+        assert code(desk.answer(write(c.KvPut("a", b"1")), budget_ms=budget)) == "timed-out"
+    assert desk.world.node.raft.replica.log.last == last
+
+
+def test_a_write_that_nobody_confirms_is_unknown_at_its_deadline(desk: Desk) -> None:
+    desk.world.answering = False
+    number = desk.ask(write(c.KvPut("a", b"1")), budget_ms=100)
+    assert desk.told.to(number) == []
+    desk.pass_time(0.2)
+    assert [code(body) for body in desk.told.to(number)] == ["outcome-unknown"]
+
+
+def test_a_write_is_unknown_when_leadership_goes(desk: Desk) -> None:
+    desk.world.answering = False
+    number = desk.ask(write(c.KvPut("a", b"1")))
+    desk.world.depose()
+    desk.run()
+    assert [code(body) for body in desk.told.to(number)] == ["outcome-unknown"]
+
+
+def test_a_follower_names_the_leader(desk: Desk) -> None:
+    desk.world.depose()
+    for body in (write(c.KvPut("a", b"1")), Read(q.KvGet("a")), RenewSession("s"), Keepalive(5)):
+        answer = expect(Error, desk.answer(body))
+        assert (answer.code, answer.hint) == ("not-leader", "10.0.0.2:8311")
+
+
+@pytest.mark.parametrize("command", [b"\xc0", msgspec.msgpack.encode(["zz", 1]), b"\x91\xa2kp", b"\x05"])
+def test_an_unreadable_command_is_refused(make_desk: MakeDesk, command: bytes) -> None:
+    assert code(make_desk().answer(Write(msgspec.Raw(command)))) == "invalid"
+
+
+def test_rows_of_an_archive_that_nobody_could_read_take_no_room_in_the_log(guarded: Desk) -> None:
+    assert (
+        code(guarded.answer(write(archive.BeginRestore("r", archive.ArchiveInfo(1, 1, 0, 1, False))), token=ROOT))
+        == "Written"
+    )
+    before = guarded.world.node.machine.applied
+    node = ("n1", "", "10.0.0.1", "no map", "{}", 1, 1)
+    body = expect(
+        Error,
+        guarded.answer(write(archive.RestoreRows("r", 0, msgspec.msgpack.encode([["nodes", [node]]]))), token=ROOT),
+    )
+    assert body.text.startswith("table nodes, row ('n1',): column meta")
+    assert guarded.world.node.machine.applied == before
+
+
+def test_a_command_that_is_too_large_is_refused_with_both_numbers(make_desk: MakeDesk) -> None:
+    body = expect(Error, make_desk().answer(write(c.KvPut("a", bytes(MAX_COMMAND_BYTES)))))
+    assert body.code == "invalid"
+    assert str(MAX_COMMAND_BYTES) in body.text
+
+
+@pytest.mark.parametrize("kind", [q.KvGet, q.KvList, q.NodeCatalog, q.ServiceHealth, q.ListLocks])
+@pytest.mark.parametrize("ask", [Read, lambda query: Subscribe(1, query)], ids=["read", "subscription"])
+def test_a_name_that_nothing_can_have_is_refused(desk: Desk, kind: type, ask: Callable[[q.Query], Body]) -> None:
+    """Who waits for it would hold as much memory as a request may have bytes."""
+    refused = expect(Error, desk.answer(ask(kind("é" * 1025))))
+    assert (refused.code, refused.text) == ("invalid", "no name, key or token may have 2050 bytes: 2048 are allowed")
+    assert len(desk.side.watches) == 0
+    assert code(desk.answer(ask(kind("é" * 1024)))) in ("ReadResult", "View")
+
+
+def test_no_refusal_is_as_long_as_what_it_refuses(desk: Desk) -> None:
+    assert code(desk.answer(Read(q.KvGet("a")), token="x" * 2_049)) == "invalid"
+    desk.ask(write(c.AclBootstrap("root", hashed(ROOT))))
+    denied = expect(Error, desk.answer(write(c.KvPut("k" * 1_000_000, b""))))
+    assert denied.code == "denied"
+    assert len(denied.text) < 5000
+
+
+def test_a_command_that_grows_when_it_is_encoded_anew_has_the_same_limit(guarded: Desk) -> None:
+    numbers = [0] * 30_000
+    raw = msgspec.msgpack.encode(["co", [["n" * (MAX_COMMAND_BYTES - 31_000), [numbers, 0, 0, 0]]]])
+    assert len(raw) < MAX_COMMAND_BYTES
+    body = expect(Error, guarded.answer(Write(msgspec.Raw(raw)), token=ROOT))
+    assert (body.code, str(MAX_COMMAND_BYTES) in body.text) == ("invalid", True)
+
+
+def test_a_command_of_the_largest_size_may_grow_by_what_the_leader_adds(guarded: Desk) -> None:
+    """The owner of the session."""
+
+    def sized(last: int) -> Write:
+        values = bytes(MAX_VALUE_BYTES), bytes(MAX_VALUE_BYTES), bytes(100_000), bytes(last)
+        puts = (c.Step(change=c.KvPut(f"k{number}", value)) for number, value in enumerate(values))
+        return write(c.Transaction((c.Step(change=c.CreateSession("new", "n1", node_checks=())), *puts)))
+
+    longest = sized(500_000 + MAX_COMMAND_BYTES - len(sized(500_000).command))
+    assert len(longest.command) == MAX_COMMAND_BYTES
+    answer = expect(Written, guarded.answer(longest, token=ROOT))
+    assert isinstance(answer.result, q.Transacted)
+    assert answer.result.errors == ()
+
+
+def test_what_a_login_makes_has_the_limit_of_every_command(guarded: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+    made = acl.AclSetToken("a", bytes(MAX_COMMAND_BYTES))
+    monkeypatch.setattr("coordd.server.requests.writes.login_command", lambda *_: made)
+    applied = guarded.world.node.machine.applied
+    assert code(guarded.answer(acl_query.Login("none", b"x", "a", b""))) == "invalid"
+    assert guarded.world.node.machine.applied == applied
+
+
+SMALL = 400_000
+MANY: dict[str, Any] = {
+    "coordinates": ["w", ["co", [["n1", [[], 0, 0, 0]]] * SMALL]],
+    "services": ["w", ["cr", "n1", "", "", {}, {}, [["", ""]] * SMALL]],
+    "services in a transaction": ["w", ["tr", [[None, ["cr", "n1", "", "", {}, {}, [["", ""]] * SMALL]]]]],
+    "steps": ["r", ["qx", [[]] * SMALL]],
+    "sessions": ["sr", "s", [""] * SMALL],
+    "fields that nobody knows": ["sv", [0] * SMALL],
+}
+
+
+@pytest.mark.parametrize("body", MANY.values(), ids=MANY)
+def test_a_request_with_very_many_values_is_refused_before_it_is_decoded(
+    desk: Desk, monkeypatch: pytest.MonkeyPatch, body: Any
+) -> None:
+    """It would take the loop seconds, and the leader would be deposed."""
+    monkeypatch.setattr("coordd.server.requests.api.decode_request", None)
+    desk.mailbox.frames.append((b"c", msgspec.msgpack.encode([1, 77, "", 1000, body])))
+    desk.run()
+    answer = expect(Error, *desk.told.to(77))
+    assert (answer.code, f"more than {MOST_VALUES} values" in answer.text) == ("invalid", True)
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        UpdateCoordinates((("n1", Coordinate()),) * 1025),
+        c.Register("n1", "", services=(c.ServiceDefinition("a", "a"),) * 1025),
+        c.Transaction((c.Step(change=c.Register("n1", "", checks=(c.CheckDefinition("a", "a"),) * 205)),) * 5),
+    ],
+    ids=lambda command: type(command).__name__,
+)
+def test_a_command_with_many_parts_is_refused_before_they_are_looked_up(
+    desk: Desk, monkeypatch: pytest.MonkeyPatch, command: c.Command
+) -> None:
+    monkeypatch.setattr(desk.world.node.machine, "required", None)
+    answer = expect(Error, desk.answer(write(command)))
+    assert (answer.code, "more than 1024 services" in answer.text) == ("invalid", True)
+
+
+def test_the_largest_registration_of_an_agent_is_taken(guarded: Desk) -> None:
+    """As many services as it sends at once, each with far more tags and metadata than usual."""
+    meta = {f"key{number}": "value" for number in range(64)}
+    services = tuple(
+        c.ServiceDefinition(f"web{number}", "web", tuple(f"tag{tag}" for tag in range(256)), meta=meta)
+        for number in range(64)
+    )
+    answer = expect(Written, guarded.answer(write(c.Register("n1", "10.0.0.1", services=services)), token=ROOT))
+    assert isinstance(answer.result, c.Done), answer
+
+
+@pytest.mark.parametrize("frame", [b"", b"\x00", b"\xff" * 100, encode_request(Request(99, 1, "", 1, Credit(1)))])
+def test_what_is_no_request_is_dropped(desk: Desk, frame: bytes) -> None:
+    desk.mailbox.frames.append((b"c", frame))
+    desk.run()
+    assert desk.told.bodies == []
+
+
+def test_clients_are_held_up_while_too_many_writes_wait(make_desk: MakeDesk) -> None:
+    desk = make_desk(pending_writes=16)
+    desk.world.answering = False
+    for _ in range(16):
+        desk.put_in(write(c.KvPut("a", b"1")))
+    desk.turn()
+    assert desk.side.full
+    number = desk.put_in(write(c.KvPut("a", b"2")))
+    desk.turn()
+    assert desk.mailbox.frames  # not even looked at
+    desk.world.answering = True
+    for _ in range(10):
+        desk.world.persist()
+        desk.world.let_peers_answer()
+        desk.turn()
+    assert [code(body) for body in desk.told.to(number)] == ["Written"]
+
+
+def test_writes_that_get_nowhere_hold_up_no_sign_of_life(make_desk: MakeDesk, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The disks of both followers hang: they store nothing, and keep their leader, which alone can renew a session."""
+    desk = make_desk(pending_writes=16)
+    desk.write(c.CreateSession("s", "", ttl_ms=10_000, node_checks=()))
+    monkeypatch.setattr(support, "healthy", lambda sent: None if isinstance(sent, AppendEntries) else healthy(sent))
+    for _ in range(16):
+        desk.put_in(write(c.KvPut("a", b"1")))
+    desk.pass_time(1.5)
+    assert code(desk.answer(RenewSession("s"))) == "Renewed"
+    assert code(desk.answer(write(c.KvPut("a", b"2")))) == "busy"
+
+
+# --- signs of life ----------------------------------------------------------------------------------------------------
+
+
+def test_a_session_is_renewed_only_by_a_leader_that_is_sure_of_it(desk: Desk) -> None:
+    """Under its lease at once; else after a round of its own, since a lease may be gone for the rest of a term."""
+    desk.write(c.CreateSession("s", "", ttl_ms=20_000, node_checks=()))
+    assert desk.answer(RenewSession("s")) == Renewed(20_000)
+    leading = desk.world.node.raft.replica.leading
+    assert leading is not None
+    leading.lease_until, leading.lease_forfeited = 0.0, True
+    assert desk.answer(RenewSession("s")) == Renewed(20_000)
+    desk.world.answering = False
+    number = desk.ask(RenewSession("s"))
+    assert desk.told.to(number) == [], "nobody confirms that it leads"
+
+
+def test_a_renewal_tells_of_a_forced_release(guarded: Desk) -> None:
+    for session in ("one", "two"):
+        for command in (
+            c.CreateSession(session, "", ttl_ms=20_000, node_checks=()),
+            c.AcquireLocks(session, (WantedLock(session),)),
+            c.ForceLockRelease(session, "it hangs"),
+        ):
+            assert code(guarded.answer(write(command), token=ROOT)) == "Written"
+    token = guarded.world.node.machine.applied
+    lost = tuple(LostLock(session, session, token - at, "it hangs") for session, at in (("one", 4), ("two", 1)))
+    assert guarded.answer(RenewSession("one"), token=ROOT) == Renewed(20_000, lost=lost[:1])
+    assert guarded.answer(RenewSession("one", ("two",)), token=ROOT) == Renewed(20_000, (), lost)
+
+
+def test_no_session_is_renewed_while_a_lock_is_released_by_force(guarded: Desk) -> None:
+    """Others get it one TTL after that was proposed, however long it takes to be applied."""
+    for command in (c.CreateSession("s", "", ttl_ms=20_000, node_checks=()), c.AcquireLocks("s", (WantedLock("l"),))):
+        guarded.answer(write(command), token=ROOT)
+    forcing = guarded.put_in(write(c.ForceLockRelease("l", "it hangs")), token=ROOT)
+    renewing = guarded.put_in(RenewSession("s"), token=ROOT)
+    guarded.run()
+    assert guarded.told.codes()[-2:] == [(renewing, "busy"), (forcing, "Written")]
+    renewed = expect(Renewed, guarded.answer(RenewSession("s"), token=ROOT))
+    assert [one.name for one in renewed.lost] == ["l"]
+
+
+def test_no_session_is_renewed_while_another_forced_release_is_under_way(guarded: Desk) -> None:
+    """The first one comes too late to be proposed, and is answered before the second one stands in the log."""
+    for command in (c.CreateSession("s", "", ttl_ms=20_000, node_checks=()), c.AcquireLocks("s", (WantedLock("l"),))):
+        guarded.answer(write(command), token=ROOT)
+    late = guarded.put_in(write(c.ForceLockRelease("other", "it hangs")), token=ROOT, budget_ms=0)
+    forcing = guarded.put_in(write(c.ForceLockRelease("l", "it hangs")), token=ROOT)
+    guarded.turn()
+    renewing = guarded.put_in(RenewSession("s"), token=ROOT)
+    guarded.run()
+    assert guarded.told.codes()[-3:] == [(late, "timed-out"), (renewing, "busy"), (forcing, "Written")]
+
+
+def test_an_expired_session_ends_in_the_state_and_is_not_renewed(desk: Desk) -> None:
+    desk.write(c.CreateSession("s", "", ttl_ms=10_000, node_checks=()))
+    desk.pass_time(9.0)
+    assert code(desk.answer(RenewSession("s"))) == "Renewed"
+    desk.pass_time(9.5)
+    assert code(desk.answer(RenewSession("s"))) == "Renewed"
+    until(desk, lambda: not desk.world.node.machine.sessions_alive(), 12.0)
+    assert code(desk.answer(RenewSession("s"))) == "not-found"
+
+
+def test_an_expiry_that_was_refused_happens_later(desk: Desk) -> None:
+    desk.write(c.CreateSession("s", "", ttl_ms=10_000, node_checks=()))
+    desk.pass_time(9.0)
+    desk.world.node._log_full = True
+    desk.pass_time(3.0)
+    assert desk.world.node.machine.sessions_alive()
+    assert code(desk.answer(RenewSession("s"))) == "not-found"
+    desk.world.node._log_full = False
+    until(desk, lambda: not desk.world.node.machine.sessions_alive(), 2.0)
+
+
+def test_a_new_leader_gives_a_full_ttl(desk: Desk) -> None:
+    desk.write(c.CreateSession("s", "", ttl_ms=10_000, node_checks=()))
+    desk.pass_time(9.0)
+    desk.world.depose()
+    desk.world.answering = True
+    desk.pass_time(3.0)
+    desk.lead()
+    desk.pass_time(6.0)
+    assert desk.world.node.machine.sessions_alive()
+    until(desk, lambda: not desk.world.node.machine.sessions_alive(), 8.0)
+
+
+def test_when_sessions_begin_and_end_only_those_are_looked_at(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+    """There may be very many others."""
+    looked_at: list[tuple[set[str], ...]] = []
+    machine = desk.world.node.machine
+    genuine = machine.sessions_alive
+
+    def alive(*among: set[str]) -> list[SessionAlive]:
+        looked_at.append(among)
+        return genuine(*among)
+
+    monkeypatch.setattr(machine, "sessions_alive", alive)
+    for number in range(3):
+        desk.write(c.CreateSession(f"s{number}", "", ttl_ms=10_000, node_checks=()))
+    desk.write(c.DestroySession("s1"))
+    assert looked_at == [({"s0"},), ({"s1"},), ({"s2"},), ({"s1"},)]
+    assert [code(desk.answer(RenewSession(f"s{number}"))) for number in range(3)] == ["Renewed", "not-found", "Renewed"]
+
+
+def test_a_keepalive_tells_whose_subscriptions_are_gone(make_desk: MakeDesk) -> None:
+    desk = make_desk(watch_idle_ms=5_000)
+    desk.ask(Subscribe(1, q.KvGet("a")))
+    desk.pass_time(4.0)
+    assert desk.answer(Keepalive()) == Ok()
+    desk.pass_time(4.0)
+    assert desk.answer(Keepalive()) == Ok()
+    desk.pass_time(6.0)
+    assert code(desk.answer(Keepalive())) == "not-found"
+
+
+def test_a_server_that_is_cut_off_sends_its_subscribers_away(desk: Desk) -> None:
+    desk.ask(Subscribe(1, q.KvGet("a")))
+    desk.world.depose()
+    desk.run()
+    desk.world.answering = False
+    assert desk.answer(Keepalive()) == Ok()
+    desk.pass_time(4.0)
+    assert desk.answer(Keepalive()) == Ok()
+    desk.pass_time(2.0)
+    assert code(desk.answer(Keepalive())) == "no-leader"
+
+
+def test_only_a_server_that_never_had_a_state_refuses_subscriptions(make_desk: MakeDesk) -> None:
+    joining = make_desk(founded=False)
+    assert code(joining.answer(Subscribe(1, q.KvGet("a")))) == "no-leader"
+    cut_off = make_desk()
+    cut_off.world.depose()
+    cut_off.run()
+    cut_off.world.answering = False
+    cut_off.pass_time(60.0)
+    assert code(cut_off.answer(Subscribe(1, q.KvGet("a")))) == "View"
+
+
+def test_the_log_has_ids_as_the_catalog_spells_them(guarded: Desk) -> None:
+    assert code(guarded.answer(write(c.Deregister("N1", "WEB1", external=True)), token=ROOT)) == "Written"
+    found = expect(ReadResult, guarded.answer(Read(q.ServiceHealth("web")), token=ROOT))
+    assert found.value == q.Health(())
+
+
+def test_a_registration_is_kept_alive_and_expires_in_silence(desk: Desk) -> None:
+    bodies = [desk.answer(write(c.RegisterClient())) for _ in range(2)]
+    kept, _ = (body.result.index for body in bodies if isinstance(body, Written))
+    for _ in range(9):
+        desk.pass_time(10.0)
+        assert desk.answer(Keepalive(kept)) == Ok()
+    assert desk.world.node.machine.clients_alive() == [kept]
+
+
+def test_beats_make_a_node_pass_and_their_silence_makes_it_critical(desk: Desk) -> None:
+    desk.write(c.Register("n1", "10.1.1.1"))
+    assert isinstance(desk.answer(AgentBeat("n1")), BeatTaken)
+    until(desk, lambda: desk.world.node.machine.nodes_alive() == {"n1": True}, 2.0)
+    until(desk, lambda: desk.world.node.machine.nodes_alive() == {"n1": False}, 7.0)
+    assert isinstance(desk.answer(AgentBeat("n1")), BeatTaken)
+    until(desk, lambda: desk.world.node.machine.nodes_alive() == {"n1": True}, 2.0)
+
+
+def test_a_server_moves_by_the_round_trips_that_agents_have_measured_to_it(desk: Desk) -> None:
+    desk.write(c.Register("n1", "10.0.0.5"))
+    first = expect(BeatTaken, desk.answer(AgentBeat("n1")))
+    measured = AgentBeat("n1", coordinate=Coordinate(), measured_server=first.server, round_trip_us=80_000)
+    assert expect(BeatTaken, desk.answer(measured)).coordinate != first.coordinate
+
+
+@pytest.mark.parametrize("servers", [1, 3])
+def test_a_leader_that_stood_still_takes_no_agent_for_dead(make_desk: MakeDesk, servers: int) -> None:
+    """Its host was suspended, perhaps with all the others on it: it leads on, and heard nobody."""
+    desk = make_desk(servers)
+    nodes, world = desk.world.node.machine.nodes_alive, desk.world
+    desk.write(c.Register("n1", "10.1.1.1"))
+    desk.answer(AgentBeat("n1"))
+    until(desk, lambda: nodes() == {"n1": True}, 2.0)
+    world.now = max(world.now, world.node.next_deadline)
+    world.node.tick(world.now)
+    world.now += 6.0
+    world.let_peers_answer()
+    desk.side.tick(desk.now)
+    desk.pass_time(1.0)
+    assert nodes() == {"n1": True}
+    until(desk, lambda: nodes() == {"n1": False}, 7.0)
+
+
+def test_many_nodes_are_not_all_read_whenever_one_changes(make_desk: MakeDesk, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Ten thousand take the loop 60 ms."""
+    desk = make_desk(1)
+    read_at: list[float] = []
+
+    def nodes_alive() -> dict[str, bool | None]:
+        read_at.append(desk.now)
+        return dict.fromkeys(map(str, range(10_000)))
+
+    monkeypatch.setattr(desk.world.node.machine, "nodes_alive", nodes_alive)
+    for number in range(30):
+        desk.write(c.Register(f"n{number}", "10.1.1.1"))
+        desk.pass_time(0.1)
+    assert 2 <= len(read_at) <= 4
+
+
+def test_a_dead_node_that_registers_again_stays_until_its_first_beat(desk: Desk) -> None:
+    desk.write(c.Register("n1", "10.1.1.1"))
+    desk.answer(AgentBeat("n1"))
+    nodes = desk.world.node.machine.nodes_alive
+    until(desk, lambda: nodes() == {"n1": True}, 2.0)
+    until(desk, lambda: nodes() == {"n1": False}, 7.0)
+    desk.pass_time(99.0)
+    desk.write(c.Register("n1", "10.1.1.2"))
+    desk.pass_time(2.0)
+    assert nodes() == {"n1": False}
+    desk.pass_time(99.0)
+    assert nodes() == {}
+
+
+def test_a_node_that_registers_anew_while_its_status_is_on_the_way_gets_its_check(desk: Desk) -> None:
+    nodes = desk.world.node.machine.nodes_alive
+    desk.write(c.Register("n1", "10.1.1.1"))
+    desk.answer(AgentBeat("n1"))
+    desk.side.tick(desk.now)  # the leader proposes that it passes
+    desk.put_in(write(c.Deregister("n1")))
+    desk.put_in(write(c.Register("n1", "10.1.1.1")))
+    desk.run()
+    assert nodes() == {"n1": None}
+    for _ in range(6):
+        desk.answer(AgentBeat("n1"))
+        desk.pass_time(1.0)
+    assert nodes() == {"n1": True}
+
+
+def test_beats_go_on_to_the_leader_and_are_not_kept_for_a_later_one(desk: Desk) -> None:
+    for node in ("n1", "n2"):
+        desk.write(c.Register(node, "10.1.1.1"))
+    desk.world.depose(5)
+    desk.run()
+    desk.relay.turn()
+    assert desk.beats == []
+    for node in ("n2", "n1", "n2"):
+        assert isinstance(desk.answer(AgentBeat(node)), BeatTaken)
+    desk.relay.turn()
+    desk.relay.turn()
+    assert [(beats.receiver, beats.nodes) for beats in desk.beats] == [(desk.world.peers[0], ("n1", "n2"))]
+
+
+def test_beats_that_reach_no_leader_are_refused(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An agent turns to another server then."""
+    desk.write(c.Register("n1", "10.1.1.1"))
+    desk.world.depose(5)
+    desk.run()
+    monkeypatch.setattr(desk.relay, "_send", lambda beats: False)
+    assert isinstance(desk.answer(AgentBeat("n1")), BeatTaken)
+    desk.relay.turn()
+    assert code(desk.answer(AgentBeat("n1"))) == "no-leader", "taken, though nobody will hear of it"
+    monkeypatch.setattr(desk.relay, "_send", lambda beats: True)
+    desk.relay.turn()
+    assert isinstance(desk.answer(AgentBeat("n1")), BeatTaken)
+    monkeypatch.setattr(desk.world.node.raft.replica, "leader", None)
+    assert code(desk.answer(AgentBeat("n1"))) == "no-leader"
+
+
+@pytest.mark.parametrize("age", [None, 60.0])
+def test_a_server_with_an_old_state_disowns_no_agent(
+    desk: Desk, monkeypatch: pytest.MonkeyPatch, age: float | None
+) -> None:
+    """Such as one whose disk was replaced: agents registered at the others, and again at once, for as long as it was there."""
+    assert code(desk.answer(AgentBeat("n1"))) == "not-found"
+    monkeypatch.setattr(desk.world.node, "age", lambda now: age)
+    assert code(desk.answer(AgentBeat("n1"))) == "no-leader"
+
+
+def test_an_agent_claims_its_node_once_the_cluster_knows_runs(desk: Desk) -> None:
+    """Else a copy of its disk could still take the node for good."""
+    claim = c.Register("n1", "10.1.1.1", "id-1", run=c.AgentRun("r1"))
+    desk.write(claim)  # the first level leaves the run out
+    assert isinstance(desk.answer(AgentBeat("n1", "id-1", "r1")), BeatTaken)
+    raise_level(desk)
+    assert code(desk.answer(AgentBeat("n1", "id-1", "r1"))) == "not-found"
+    assert isinstance(desk.answer(AgentBeat("n1")), BeatTaken)
+    desk.write(claim)
+    assert isinstance(desk.answer(AgentBeat("n1", "id-1", "r1")), BeatTaken)
+
+
+def test_a_beat_counts_only_for_the_agent_that_has_the_node(desk: Desk) -> None:
+    raise_level(desk)
+    assert code(desk.answer(AgentBeat("n1", "id-1", "r1"))) == "not-found", "the agent would not register it again"
+    desk.write(c.Register("n1", "10.1.1.1", "id-1", run=c.AgentRun("r1")))
+    assert isinstance(desk.answer(AgentBeat("n1", "id-1", "r1")), BeatTaken)
+    assert isinstance(desk.answer(AgentBeat("n1")), BeatTaken), "an agent of version 0.1"
+    assert code(desk.answer(AgentBeat("n1", "id-2", "r2"))) == "conflict"
+    assert code(desk.answer(AgentBeat("n1", "id-1", "copy"))) == "conflict"
+
+
+def test_the_time_of_locks_goes_on_without_any_other_command(desk: Desk) -> None:
+    for session in ("one", "two"):
+        desk.write(c.CreateSession(session, "", ttl_ms=60_000, lock_delay_ms=2_000, node_checks=()))
+    desk.write(c.LockAcquire("l", "one"))
+    desk.write(c.LockAcquire("l", "two", wait_ms=60_000))
+    desk.write(c.DestroySession("one"))
+
+    def holder() -> str:
+        body = expect(ReadResult, desk.answer(Read(q.ListLocks())))
+        assert isinstance(body.value, q.Locks)
+        return body.value.locks[0].holder
+
+    assert holder() == ""
+    until(desk, lambda: holder() == "two", 4.0)
+
+
+def test_locks_whose_delay_ends_at_once_are_all_granted_though_one_command_frees_only_some(desk: Desk) -> None:
+    rows = desk.world.node.machine._rows
+    rows.limits = msgspec.structs.replace(rows.limits, rows_for_one_command=1)
+    for session in ("one", "two"):
+        desk.write(c.CreateSession(session, "", ttl_ms=60_000, lock_delay_ms=2_000, node_checks=()))
+    for lock in ("l1", "l2", "l3"):
+        desk.write(c.LockAcquire(lock, "one"))
+        desk.write(c.LockAcquire(lock, "two", wait_ms=60_000))
+    desk.write(c.DestroySession("one"))
+    desk.pass_time(4.0)
+    body = expect(ReadResult, desk.answer(Read(q.ListLocks())))
+    assert isinstance(body.value, q.Locks)
+    assert [lock.holder for lock in body.value.locks] == ["two"] * 3
+
+
+# --- about the cluster ------------------------------------------------------------------------------------------------
+
+
+def test_servers_and_info_are_told(desk: Desk) -> None:
+    servers, info = desk.answer(ServersRequest()), desk.answer(InfoRequest())
+    assert isinstance(servers, Servers)
+    assert (servers.cluster_id, servers.cluster_name) == ("c1", "test")
+    assert [(s.id.partition("#")[0], s.leader, s.voter) for s in servers.servers] == [
+        ("s1", True, True),
+        ("s2", False, True),
+        ("s3", False, True),
+    ]
+    assert isinstance(info, Info)
+    assert info.figures["role"] == "leader"
+    assert info.figures["extra"] == 1
+    assert [peer.role for peer in info.peers] == ["leader", "voter", "voter"]
+    assert isinstance(desk.answer(LogRequest()), LogTail)
+
+
+# --- tokens that end, and a second beginning ----------------------------------------------------------------------------
+
+
+def test_a_token_is_gone_when_its_time_is_over(guarded: Desk) -> None:
+    machine = guarded.world.node.machine
+    for name, seconds in (("short", 5), ("long", 500)):
+        expires = machine.state_time + seconds * 1_000_000_000
+        made = acl.AclSetToken(name, hashed(name), expires=expires)
+        assert code(guarded.answer(write(made), token=ROOT)) == "Written"
+    until(guarded, lambda: guarded.world.node.machine.authorizer("short") is None)
+    assert machine.state_time >= expires - 496 * 1_000_000_000
+    assert code(guarded.answer(InfoRequest(), token="short")) == "denied"
+    assert machine.authorizer("long") is not None
+
+
+def test_a_second_bootstrap_needs_the_index_in_a_file_on_the_leaders_host(guarded: Desk) -> None:
+    file = guarded.world.folder / RESET_FILE
+    index = guarded.world.node.machine._rows.acl_enabled
+    again = write(acl.AclStart("again", hashed("again"), reset=index))
+
+    def start() -> object:
+        return expect(Written, guarded.answer(again)).result
+
+    assert f"reset index: {index}" in expect(c.Failure, start()).text
+    for content in ("x", str(index - 1), "9" * 40):
+        file.write_text(content)
+        assert isinstance(start(), c.Failure)
+    file.write_text(f"{index}\n")
+    assert isinstance(start(), c.Done)
+    assert code(guarded.answer(InfoRequest(), token="again")) == "Info"
+
+
+# --- whose session ------------------------------------------------------------------------------------------------------
+
+
+def test_a_session_without_a_node_is_its_tokens_alone(guarded: Desk) -> None:
+    """Whoever has a right to one lock can't end the locks of all others."""
+    locker = '{"lock_prefix": {"": "write"}, "session_prefix": {"": "write"}}'
+    for command in (
+        c.AclPutPolicy("locker", locker),
+        c.AclPutToken("one", hashed("one"), ("locker",)),
+        c.AclPutToken("two", hashed("two"), ("locker",)),
+    ):
+        assert code(guarded.answer(write(command), token=ROOT)) == "Written"
+    made = c.CreateSession("mine", "", ttl_ms=20_000, node_checks=(), owner="two")  # the leader knows better
+    assert code(guarded.answer(write(made), token="one")) == "Written"
+    assert code(guarded.answer(write(c.LockAcquire("l", "mine")), token="one")) == "Written"
+    for asked in (
+        write(c.DestroySession("mine")),
+        write(c.Transaction((c.Step(change=c.DestroySession("mine")),))),
+        write(c.LockAcquire("other", "mine")),
+        write(c.LockCancel("l", "mine")),
+        RenewSession("mine"),
+    ):
+        body = guarded.answer(asked, token="two")
+        refused = isinstance(body, Written) and isinstance(body.result, q.Transacted) and bool(body.result.errors)
+        assert refused or code(body) == "denied", asked
+    assert code(guarded.answer(RenewSession("mine"), token="one")) == "Renewed"
+    look = RenewSession("mine", only_look=True)
+    assert [code(guarded.answer(look, token=token)) for token in ("two", NOBODY)] == ["Renewed", "not-found"]
+    made = c.CreateSession("other", "", ttl_ms=20_000, node_checks=())
+    assert code(guarded.answer(write(made), token="two")) == "Written"
+    assert guarded.answer(RenewSession("mine", ("other",)), token="one") == Renewed(20_000, ("other",))
+    assert guarded.answer(RenewSession("mine", ("other",)), token="two") == Renewed(0, ("mine",))
+    assert code(guarded.answer(write(c.DestroySession("mine")), token=ROOT)) == "Written"
+
+
+@pytest.mark.parametrize(
+    "command",
+    [c.AclBootstrap("again", bytes(32)), acl.AclStart("again", bytes(32)), acl.AclEnrol("a", bytes(32), "n9")],
+)
+def test_strangers_can_put_nothing_into_the_log(guarded: Desk, command: c.Command) -> None:
+    last = guarded.world.node.raft.replica.log.last
+    for client in (0, 77):
+        body = expect(
+            Written, guarded.answer(write(command, client=client, number=1, lowest=1) if client else write(command))
+        )
+        assert isinstance(body.result, c.Failure)
+        assert body.result.code == "denied"
+    assert guarded.world.node.raft.replica.log.last == last
+
+
+def test_a_stranger_who_ends_no_session_puts_nothing_into_the_log(guarded: Desk) -> None:
+    """That needs no permission, as with Consul. Whoever may write something may have asked for that session just before."""
+    last = guarded.world.node.raft.replica.log.last
+    for token, written in (("", 0), (ROOT, 1)):
+        body = expect(Written, guarded.answer(write(c.DestroySession("unknown")), token=token))
+        assert isinstance(body.result, c.Done)
+        assert guarded.world.node.raft.replica.log.last == last + written
+    guarded.answer(write(c.Transaction((c.Step(change=c.DestroySession("unknown")),))))
+    assert guarded.world.node.raft.replica.log.last == last + 1
+
+
+def test_the_log_shows_no_clients_id(guarded: Desk) -> None:
+    client = 1_234_567_890_123
+    assert code(guarded.answer(write(c.RegisterClient("c", client)), token=ROOT)) == "Written"
+    numbered = write(c.KvPut("mine/c", b"1"), client=client, number=1, lowest=1)
+    assert code(guarded.answer(numbered, token=ROOT)) == "Written"
+    shown = expect(LogTail, guarded.answer(LogRequest(), token=ROOT))
+    assert "write=1" in repr(shown)
+    assert str(client) not in repr(shown)

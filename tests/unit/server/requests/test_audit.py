@@ -1,0 +1,210 @@
+"""The audit log: who changed what, who was denied what, and what becomes of it when the disk is full."""
+
+import errno
+import json
+import os
+import shutil
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from coordd.errors import ConfigError
+from coordd.messages import command as c
+from coordd.messages import query as q
+from coordd.messages.archive import FollowLog
+from coordd.messages.client import Read, RemoveServersRequest
+from coordd.messages.codec import elsewhere
+from coordd.processes.audit_file import AuditFile, AuditSettings, demand_writable, open_audit
+from coordd.server.requests.audit import Audit
+from tests.unit.server.builders import write
+from tests.unit.server.conftest import MakeDesk
+from tests.unit.server.requests.test_api import ROOT, SECRETS, USER, secured
+
+
+def audited(make_desk: MakeDesk, lines: list[bytes], *, reads: bool = False) -> Any:
+    desk = secured(make_desk)
+    desk.side.api._audit = Audit(lines.append, reads=reads)
+    return desk
+
+
+def told(lines: list[bytes]) -> list[dict[str, Any]]:
+    found = [json.loads(line) for line in lines]
+    lines.clear()
+    return [{name: value for name, value in one.items() if name not in ("time", "index")} for one in found]
+
+
+def test_changes_and_denials_are_written_with_who_and_what(make_desk: MakeDesk) -> None:
+    lines: list[bytes] = []
+    desk = audited(make_desk, lines)
+    desk.answer(write(c.KvPut("mine/a", b"a value")), token=USER)
+    desk.answer(write(c.KvPut("mine/a", b"a value", cas=1)), token=USER)
+    desk.answer(write(c.KvPut("other/a", b"a value")), token=USER)
+    desk.answer(Read(q.KvGet("other/a")), token=USER)
+    desk.answer(Read(q.KvGet("mine/a")), token=USER)
+    desk.answer(RemoveServersRequest(("s2",)), token="guess")
+    shown = "".join(map(bytes.decode, lines))
+    assert not any(secret in shown for secret in (*SECRETS, "guess", "a value"))
+    user = {"accessor": "user", "source": "10.9.9.9"}
+    lacks = "permission denied: token with AccessorID 'user' lacks permission"
+    put = "key='{}' value=<7 bytes> flags=0"
+    assert told(lines) == [
+        {**user, "request": "KvPut", "about": put.format("mine/a"), "outcome": "done"},
+        {**user, "request": "KvPut", "about": f"{put.format('mine/a')} cas=1", "outcome": "refused"},
+        {
+            **user,
+            "request": "KvPut",
+            "about": put.format("other/a"),
+            "outcome": "denied",
+            "reason": f"{lacks} 'key:write' on \"other/a\"",
+        },
+        {
+            **user,
+            "request": "KvGet",
+            "about": "key='other/a'",
+            "outcome": "denied",
+            "reason": f"{lacks} 'key:read' on \"other/a\"",
+        },
+        {
+            "accessor": "unknown token",
+            "source": "10.9.9.9",
+            "request": "RemoveServersRequest",
+            "about": "servers=('s2',) force=False",
+            "outcome": "denied",
+            "reason": "ACL token not found: it is unknown here, or was deleted",
+        },
+    ]
+
+
+def test_reads_are_written_if_wanted(make_desk: MakeDesk) -> None:
+    lines: list[bytes] = []
+    desk = audited(make_desk, lines, reads=True)
+    desk.answer(Read(q.KvGet("mine/a")), token=ROOT)
+    desk.answer(FollowLog(1, 1), token=ROOT)
+    assert [(one["request"], one["outcome"]) for one in told(lines)] == [("KvGet", "done"), ("FollowLog", "done")]
+
+
+# --- the file -----------------------------------------------------------------------------------------------------------
+
+
+def test_files_are_rotated_and_the_oldest_goes(tmp_path: Path) -> None:
+    file = AuditFile(tmp_path / "audit", 10, 2)
+    for number in range(5):
+        file._append(b"line %d\n" % number)
+    assert {one.name: one.read_bytes() for one in tmp_path.iterdir()} == {
+        "audit": b"line 4\n",
+        "audit.1": b"line 3\n",
+        "audit.2": b"line 2\n",
+    }
+    assert (tmp_path / "audit").stat().st_mode & 0o777 == 0o600
+    file.close()
+
+
+def test_a_link_stays_one_and_the_files_are_rotated_where_it_leads_to(tmp_path: Path) -> None:
+    (tmp_path / "large").mkdir()
+    (tmp_path / "audit").symlink_to(tmp_path / "large" / "real")
+    file = AuditFile(tmp_path / "audit", 10, 1)
+    for number in range(3):
+        assert file._append(b"line %d\n" % number)
+    file.close()
+    assert (tmp_path / "audit").is_symlink()
+    assert {one.name: one.read_bytes() for one in (tmp_path / "large").iterdir()} == {
+        "real": b"line 2\n",
+        "real.1": b"line 1\n",
+    }
+
+
+def test_a_file_that_can_not_be_renamed_is_copied_and_emptied(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """As one that is mounted into a container."""
+    path, rename = tmp_path / "audit", os.replace
+
+    def replace(source: Path, target: Path) -> None:
+        if source == path:
+            raise OSError(errno.EBUSY, "Device or resource busy")
+        rename(source, target)
+
+    monkeypatch.setattr(os, "replace", replace)
+    file = AuditFile(path, 10, 2)
+    number = path.stat().st_ino
+    for line in range(4):
+        assert file._append(b"line %d\n" % line)
+    with monkeypatch.context() as full:
+        full.setattr(shutil, "copy", Mock(side_effect=OSError(errno.ENOSPC, "No space left on device")))
+        assert file._append(b"line 4\n")
+    file.close()
+    assert path.stat().st_ino == number
+    assert {one.name: one.read_bytes() for one in tmp_path.iterdir()} == {
+        "audit": b"line 3\nline 4\n",
+        "audit.1": b"line 2\n",
+        "audit.2": b"line 1\n",
+    }
+
+
+def test_a_pipe_is_written_to_and_never_waited_for(tmp_path: Path) -> None:
+    os.mkfifo(tmp_path / "audit")
+    with pytest.raises(ConfigError, match="can't be written"):
+        AuditFile(tmp_path / "audit", 10, 1)
+    reader = os.open(tmp_path / "audit", os.O_RDONLY | os.O_NONBLOCK)
+    file = AuditFile(tmp_path / "audit", 10, 1)
+    for number in range(3):
+        assert file._append(b"line %d\n" % number)
+    file.close()
+    assert os.read(reader, 100) == b"line 0\nline 1\nline 2\n"
+    os.close(reader)
+    assert [one.name for one in tmp_path.iterdir()] == ["audit"]
+
+
+def test_a_file_that_was_moved_away_is_begun_anew(tmp_path: Path) -> None:
+    file = AuditFile(tmp_path / "audit", 1000, 1)
+    file._append(b"one\n")
+    (tmp_path / "audit").rename(tmp_path / "moved")
+    file._append(b"two\n")
+    file.close()
+    assert (tmp_path / "audit").read_bytes() == b"two\n"
+
+
+def test_lines_that_a_full_disk_does_not_take_are_counted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    file = AuditFile(tmp_path / "audit", 1000, 1)
+    with monkeypatch.context() as full:
+        full.setattr(os, "write", lambda descriptor, lines: 2)  # as write(2) does when there is room for two bytes
+        assert not file._append(b"lost\n")
+        file._count_lost(3)
+    file.write(b"later\n")
+    file.close()
+    first, second = (tmp_path / "audit").read_bytes().splitlines()
+    assert json.loads(first)["lost_lines"] == 3
+    assert second == b"later"
+
+
+def test_a_folder_that_is_not_there_is_told_at_the_start(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match=r"audit\.file"):
+        AuditFile(tmp_path / "none" / "audit", 1000, 1)
+
+
+def test_a_check_refuses_the_files_that_a_start_would(tmp_path: Path) -> None:
+    (tmp_path / "file").touch()
+    (tmp_path / "folder").mkdir()
+    (tmp_path / "loop").symlink_to("loop")
+    (tmp_path / "astray").symlink_to("missing/audit.log")
+    (tmp_path / "ahead").symlink_to("folder/audit.log")
+    for name in ("file/audit.log", "folder", "loop", "astray", "missing/audit.log", "n" * 300):
+        for judge in (demand_writable, open_audit):
+            with pytest.raises(ConfigError, match=rf"audit\.file {tmp_path / name} can't be written"):
+                judge(AuditSettings(file=tmp_path / name))
+    for name in ("file", "new", "ahead"):
+        demand_writable(AuditSettings(file=tmp_path / name))
+    assert not (tmp_path / "new").exists()
+
+
+def test_what_is_asked_elsewhere_is_told_as_it_would_be_here(make_desk: MakeDesk) -> None:
+    lines: list[bytes] = []
+    desk = audited(make_desk, lines)
+    desk.answer(elsewhere("dc2", write(c.KvPut("a", b"a value"))), token="of dc2")
+    desk.answer(elsewhere("dc2", Read(q.KvGet("a"))), token="of dc2")
+    shown = "".join(map(bytes.decode, lines))
+    assert "a value" not in shown
+    assert "of dc2" not in shown
+    (change,) = told(lines)
+    assert (change["request"], change["outcome"]) == ("KvPut", "refused")
+    assert change["about"] == "datacenter='dc2' key='a' value=<7 bytes> flags=0"

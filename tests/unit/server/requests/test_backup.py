@@ -1,0 +1,89 @@
+"""A server gives out its state in portions, to few at once and not for ever."""
+
+from unittest.mock import Mock
+
+import pytest
+
+from coordd.errors import DiskFullError
+from coordd.messages.archive import SaveRequest, StatePortion
+from coordd.messages.client import Error, ReplyBody
+from coordd.messages.command import KvPut
+from coordd.server.requests.backup import IDLE_SECONDS, LONGEST_SECONDS, MOST
+from tests.unit.server.builders import write
+from tests.unit.server.conftest import MakeDesk
+from tests.unit.server.support import Desk
+
+
+@pytest.fixture
+def desk(make_desk: MakeDesk) -> Desk:
+    """Its state needs several portions."""
+    desk: Desk = make_desk()
+    for number in range(3):
+        desk.answer(write(KvPut(f"k{number}", bytes(400_000))))
+    return desk
+
+
+def portion(body: ReplyBody) -> StatePortion:
+    assert isinstance(body, StatePortion), body
+    return body
+
+
+def code(body: ReplyBody) -> str:
+    return body.code if isinstance(body, Error) else ""
+
+
+def test_portions_come_in_order_and_the_last_one_again(desk: Desk) -> None:
+    first = portion(desk.answer(SaveRequest()))
+    assert first.info.index == desk.world.node.machine.applied
+    second = portion(desk.answer(SaveRequest(first.save, 1)))
+    assert portion(desk.answer(SaveRequest(first.save, 1))) == second
+    assert second.data not in (b"", first.data)
+    assert code(desk.answer(SaveRequest(first.save, 3))) == "not-found"
+    number = 2
+    while portion(desk.answer(SaveRequest(first.save, number))).data:
+        number += 1
+    assert number < 10
+
+
+def test_there_are_few_at_once(desk: Desk) -> None:
+    for _ in range(MOST):
+        portion(desk.answer(SaveRequest()))
+    assert code(desk.answer(SaveRequest())) == "busy"
+    desk.world.now += IDLE_SECONDS + 1
+    desk.side.tick(desk.now)
+    assert desk.answer(SaveRequest(stale=True)).save  # type: ignore[union-attr]
+
+
+def test_none_lasts_for_ever(desk: Desk) -> None:
+    save = portion(desk.answer(SaveRequest(stale=True))).save
+    for _ in range(int(LONGEST_SECONDS / IDLE_SECONDS) + 1):
+        assert portion(desk.answer(SaveRequest(save)))
+        desk.world.now += IDLE_SECONDS
+        desk.side.tick(desk.now)
+    assert code(desk.answer(SaveRequest(save))) == "not-found"
+
+
+def test_only_a_leader_gives_out_what_is_surely_current(make_desk: MakeDesk) -> None:
+    desk: Desk = make_desk()
+    desk.answer(write(KvPut("a", b"")))
+    desk.world.depose()
+    desk.run()
+    assert code(desk.answer(SaveRequest())) == "not-leader"
+    assert portion(desk.answer(SaveRequest(stale=True))).data
+
+
+def test_on_a_full_disk_only_a_state_that_may_be_older_is_given_out(
+    desk: Desk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    machine = desk.world.node.machine
+    machine.commit()
+    committed = machine.applied
+    desk.answer(write(KvPut("new", b"")))
+
+    monkeypatch.setattr(machine, "commit", Mock(side_effect=DiskFullError("no space left")))
+    assert code(desk.answer(SaveRequest())) == "busy"
+    assert portion(desk.answer(SaveRequest(stale=True))).info.index == committed < machine.applied
+    monkeypatch.undo()
+    desk.world.node.holding = True  # the write-ahead log is being moved, and nobody may write
+    assert code(desk.answer(SaveRequest())) == "busy"
+    assert portion(desk.answer(SaveRequest(stale=True))).info.index == committed

@@ -1,0 +1,154 @@
+"""Large requests can't fill a server's memory, wherever they wait or are remembered."""
+
+import tracemalloc
+from collections.abc import Callable, Iterator
+
+import pytest
+
+from coordd.messages import command as c
+from coordd.messages.client import Body, Read, Subscribe
+from coordd.messages.codec import elsewhere
+from coordd.messages.query import KvGet, KvList, ListChecks, ListServices, ReadTransaction
+from tests.unit.server.builders import write
+from tests.unit.server.conftest import MakeDesk
+from tests.unit.server.requests.test_api import ROOT, USER, code, secured
+from tests.unit.server.rpc.test_delegated_acl import Host
+from tests.unit.server.support import Desk
+from tests.unit.server.test_gateway import Stage, staged
+
+MIB = 1 << 20
+REQUESTS = 20
+"""Together they have 30 MB."""
+
+
+def large(number: int) -> ListServices:
+    return ListServices(node_meta=((f"{number}", "x" * 2_000),) * 750)
+
+
+def nested(number: int) -> ReadTransaction:
+    return ReadTransaction((c.Step(look=c.Look("key", f"mine/{number}" + "x" * 1_500_000, prefix=True)),))
+
+
+def retained_mib(send: Callable[[int], object]) -> float:
+    """Return how much memory stays allocated after `REQUESTS` calls."""
+    tracemalloc.start()
+    try:
+        for number in range(REQUESTS):
+            send(number)
+        return tracemalloc.get_traced_memory()[0] / MIB
+    finally:
+        tracemalloc.stop()
+
+
+def connection(number: int) -> bytes:
+    return b"connection %d" % number
+
+
+def codes(desk: Desk, request: int) -> list[str]:
+    return [code(body) for body in desk.told.to(request)]
+
+
+@pytest.fixture
+def desk(make_desk: MakeDesk) -> Desk:
+    return secured(make_desk)
+
+
+@pytest.fixture
+def stage(desk: Desk) -> Iterator[Stage]:
+    yield from staged(desk)
+
+
+@pytest.mark.parametrize(("query", "token"), [(large, ""), (nested, ""), (nested, USER)])
+def test_answered_queries_are_not_retained(desk: Desk, query: Callable[[int], ListServices], token: str) -> None:
+    assert retained_mib(lambda number: desk.ask(Read(query(number)), token=token)) < 8
+    assert {code(body) for body in desk.told.to(desk.ask(Read(query(0)), token=token))} == {"ReadResult"}
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        lambda number: Subscribe(1, large(number)),
+        lambda number: Subscribe(1, nested(number)),
+        lambda number: Read(large(number), "stale", index=1_000, wait_ms=5_000),
+    ],
+    ids=["subscription", "subscription with a nested key", "blocking read"],
+)
+def test_unauthenticated_watches_share_a_byte_quota(desk: Desk, body: Callable[[int], Body]) -> None:
+    assert retained_mib(lambda number: desk.ask(body(number), connection=connection(number))) < 20
+    assert codes(desk, desk.ask(body(0), connection=b"last")) == ["busy"]
+    assert "busy" not in codes(desk, desk.ask(body(0), token=USER))
+    assert codes(desk, desk.ask(Subscribe(2, KvList("")), connection=b"small")) == ["View"]
+    for number in range(REQUESTS):
+        desk.side.watches.gone(connection(number))
+    assert "busy" not in codes(desk, desk.ask(body(0), connection=b"last"))
+
+
+def test_quota_counts_the_decoded_size(desk: Desk) -> None:
+    small_values = Subscribe(1, ListServices(node_meta=(("ab", "cd"),) * 10_000))  # 70 kB, and 1.6 MB decoded
+    requests = [desk.ask(small_values, connection=connection(number)) for number in range(15)]
+    assert codes(desk, requests[-1]) == ["busy"]
+
+
+def test_unauthenticated_reads_that_wait_for_a_read_index_share_a_byte_quota(desk: Desk) -> None:
+    def begin(body: Body, token: str, sender: bytes) -> int:
+        request = desk.put_in(body, token=token, connection=sender)
+        desk.turn()  # without the peers' responses
+        return request
+
+    requests = [
+        begin(Read(large(number), "consistent"), f"invented {number}", connection(number)) for number in range(15)
+    ]
+    valid = begin(Read(large(0), "consistent"), USER, b"valid")
+    assert codes(desk, requests[-1]) == ["busy"]
+    desk.run()
+    assert codes(desk, valid) == ["ReadResult"]
+    assert code(desk.answer(Read(large(0), "consistent"))) == "ReadResult"
+
+
+def test_unauthenticated_requests_to_another_datacenter_share_a_byte_quota(stage: Stage) -> None:
+    child = stage.joined(token=ROOT)
+    body = elsewhere("dc2", Read(ListChecks(ids=("x" * 2_000,) * 750)))
+    requests = []
+    for number in range(15):
+        requests.append(stage.desk.ask(body, token=f"invented {number}", connection=connection(number)))
+        while stage.gateway.unsent:
+            child.heard()
+            stage.gateway.flush()
+    assert stage.code(requests[0]) == []
+    assert stage.code(requests[-1]) == ["busy"]
+
+
+def test_overlong_key_is_not_forwarded_to_another_datacenter(stage: Stage) -> None:
+    child = stage.joined(token=ROOT)
+    child.heard()
+    assert stage.code(stage.desk.ask(elsewhere("dc2", Read(KvGet("x" * 3_000))))) == ["invalid"]
+    assert child.heard() == []
+
+
+def test_group_does_not_forward_an_overlong_token(make_desk: MakeDesk, desk: Desk) -> None:
+    host = Host(desk, make_desk(1))
+    try:
+        assert host.codes(host.begin(Read(KvGet("a")), "x" * 100_000)) == ["invalid"]
+        host.run()
+        assert host.asked == []
+    finally:
+        host.pipe.close()
+        host.told.pipe.close()
+
+
+def test_unknown_tokens_leave_room_for_known_ones_in_a_group(make_desk: MakeDesk, desk: Desk) -> None:
+    host = Host(desk, make_desk(1))
+    try:
+        assert host.code(Read(KvGet("mine/a")), USER) == "ReadResult"
+        host.group.pass_time(6)  # the token must be looked up again
+        for number in range(25):
+            host.begin(Read(large(number)), f"invented {number}", connection(number))
+        assert host.codes(host.begin(Read(large(0)), USER, b"valid")) == []
+    finally:
+        host.pipe.close()
+        host.told.pipe.close()
+
+
+def test_refused_session_ids_are_not_retained(desk: Desk) -> None:
+    desk.ask(write(c.CreateSession("x" * 100_000, "n1")), token=USER)
+    assert list(desk.duties._session_shares._owners) == []

@@ -1,0 +1,49 @@
+"""Every kind of request of the clients' protocol, well typed and odd, with rights and without: no server fails at one."""
+
+from hashlib import sha256
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any, get_args
+
+import msgspec
+from hypothesis import HealthCheck, given, seed, settings
+from hypothesis import strategies as st
+
+from coordd.messages import client as wire
+from coordd.messages.command import AclBootstrap, Command, KvPut, RaiseFeatureLevel, encode
+from coordd.messages.levels import SUPPORTED
+from coordd.messages.query import KvGet
+from coordd.raft.output import Fact
+from tests.support.odd import of_type
+from tests.unit.server.builders import write
+from tests.unit.server.support import Desk, until
+
+ROOT = "root secret"
+COMMANDS = st.one_of(*(of_type(kind) for kind in get_args(Command) if kind is not RaiseFeatureLevel))
+WRITES = st.builds(
+    wire.Write, COMMANDS.map(lambda one: msgspec.Raw(encode(one))), client=st.integers(0, 2), number=st.integers(0, 3)
+)
+OTHERS = [of_type(kind) for kind in get_args(wire.Body) if kind is not wire.Write]
+REQUESTS = st.tuples(WRITES | st.one_of(OTHERS), st.sampled_from([ROOT, ROOT, "", "unknown"]))
+
+
+@seed(7)
+@settings(suppress_health_check=list(HealthCheck), database=None)
+@given(requests=st.lists(REQUESTS, min_size=5, max_size=30), secured=st.booleans())
+def test_no_request_fails_a_server(requests: list[tuple[Any, str]], secured: bool) -> None:
+    with TemporaryDirectory() as folder:
+        desk = Desk(Path(folder), 1)
+        desk.lead()
+        until(desk, lambda: desk.world.node.machine.feature_level == SUPPORTED)
+        facts: list[Fact] = []
+        desk.world.node.on_fact = facts.append
+        if secured:
+            desk.write(AclBootstrap("root", sha256(ROOT.encode()).digest()))
+        for body, token in requests:
+            desk.ask(body, token=token)
+        desk.pass_time(0.5)
+        assert [str(fact.values["trace"]) for fact in facts if fact.name == "request failed"] == []
+        desk.lead()
+        assert isinstance(desk.answer(write(KvPut("k", b"")), token=ROOT), wire.Written)
+        assert isinstance(desk.answer(wire.Read(KvGet("k")), token=ROOT), wire.ReadResult)
+        desk.close()

@@ -1,0 +1,147 @@
+"""Exceptions that nobody has foreseen: they fail the request that brings them up, and end no server."""
+
+import msgspec
+import pytest
+
+from coordd.errors import InvariantError
+from coordd.messages.acl import AclEnrol, AclSetBindingRule, AclSetMethod
+from coordd.messages.client import Error, Read, ReadResult, Subscribe, Written
+from coordd.messages.command import (
+    AgentRun,
+    CheckDetails,
+    Command,
+    CreateSession,
+    Done,
+    KvPut,
+    LaterFields,
+    Register,
+    ServiceDefinition,
+    ServiceDetails,
+    Step,
+    Transaction,
+)
+from coordd.messages.event import FireEvent
+from coordd.messages.keyspace import LEASE
+from coordd.messages.prepared_query import FindPreparedQuery, PreparedQuery, PutPreparedQuery
+from coordd.messages.query import KvGet
+from coordd.raft.output import Fact
+from coordd.server.rpc import validation
+from coordd.services.service import SERVICE
+from coordd.settings.config import Setting
+from coordd.state.machine import Machine
+from tests.unit.server import builders
+from tests.unit.server.builders import expect
+from tests.unit.server.support import Desk, until
+
+DEEP = "(" * 400 + "a" + ")" * 400
+NESTED = '{"a":' + "[" * 60_000
+
+
+def broken(*given: object) -> None:
+    raise RecursionError("planted")
+
+
+def test_a_request_that_raises_is_answered_counted_and_told_once(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+    facts: list[Fact] = []
+    desk.world.node.on_fact = facts.append
+    waits = desk.ask(Read(KvGet("k"), index=desk.world.node.machine.applied, wait_ms=5000))
+    with monkeypatch.context() as patch:
+        patch.setattr(Machine, "query", broken)
+        for body in (
+            Read(KvGet("a")),
+            Read(KvGet("a"), "stale"),
+            Read(KvGet("a"), "consistent"),
+            Subscribe(1, KvGet("a")),
+        ):
+            assert expect(Error, desk.answer(body)).code == "internal"
+        desk.write(KvPut("k", b""))
+        assert expect(Error, *desk.told.to(waits)).code == "internal"
+    assert desk.world.observed.requests_failed == 5
+    told = [fact.values for fact in facts if fact.name == "request failed"]
+    assert len(told) == 1
+    assert "planted" in str(told[0]["trace"])
+    assert isinstance(desk.answer(Read(KvGet("a"))), ReadResult), "it goes on answering"
+
+
+def test_a_program_that_contradicts_itself_ends(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(desk.world.node.raft, "step", broken)
+    with pytest.raises(InvariantError, match="planted"):
+        desk.ask(Read(KvGet("a"), "consistent"))
+
+
+def test_a_leader_outlives_a_fault_of_its_own_duties(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(desk.duties, "tick", broken)
+    desk.pass_time(0.1)
+    assert desk.world.observed.requests_failed
+    assert isinstance(desk.answer(builders.write(KvPut("k", b""))), Written)
+
+
+def test_duties_that_failed_while_they_began_begin_again(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Else no session of this leader's time in office would ever end."""
+    desk.write(Register("n", "10.0.0.1"))
+    desk.write(CreateSession("s", "n", ttl_ms=10_000, node_checks=()))
+    machine = desk.world.node.machine
+    assert machine.row_counts["sessions"] == 1
+    with monkeypatch.context() as patch:
+        patch.setattr(type(machine), "sessions_alive", broken)
+        desk.world.depose()
+        desk.lead()
+        desk.pass_time(0.1)
+    assert machine.row_counts["sessions"] == 1
+    until(desk, lambda: machine.row_counts["sessions"] == 0, 30.0)
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        PutPreparedQuery("t", PreparedQuery("web", name="team-", template=True, regexp=DEEP)),
+        PutPreparedQuery("t", PreparedQuery("${bogus", name="team-", template=True)),
+        AclEnrol("ABC", bytes(32), "n"),
+        FireEvent("e", "deploy", node_filter=DEEP),
+        FireEvent("e", "deploy", service_filter="a", tag_filter="(?:a{1000}){1000}"),
+        AclSetMethod("m", "jwt", config=NESTED),
+        AclSetBindingRule("r", "m", "policy", "x", selector=f"value.a matches `{DEEP}`"),
+        Register("n", "10.0.0.1", service_details=(ServiceDetails("s", mesh=NESTED[:8000]),)),
+        Register("n", "10.0.0.1", later_fields=(LaterFields("service", "s", {"unknown": 5, "zone": 5}),)),
+        Register("n", "10.0.0.1", check_details=(CheckDetails("c", NESTED[:8000]),)),
+        Register("n", "10.0.0.1", service_details=(ServiceDetails("s", mesh="[]"),)),
+        Register("n", "10.0.0.1", check_details=(CheckDetails("c", '{},{"CheckID":"forged"}'),)),
+        Transaction((Step(change=Register("n", "10.0.0.1", check_details=(CheckDetails("c", "5"),))),)),
+        AclSetMethod("m", "jwt", config="[]"),
+        CreateSession(f"{LEASE}not-a-number", "", ttl_ms=10_000, node_checks=()),
+    ],
+    ids=lambda command: type(command).__name__,
+)
+def test_what_others_could_not_read_is_not_written(upgraded: Desk, command: Command) -> None:
+    last = upgraded.world.node.raft.replica.log.last
+    assert expect(Error, upgraded.answer(builders.write(command))).code == "invalid"
+    assert upgraded.world.node.raft.replica.log.last == last
+
+
+def test_a_leader_keeps_to_the_bounds_of_a_field_but_lets_agents_tell_what_they_had(
+    upgraded: Desk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    bounded = tuple(
+        one._replace(setting=Setting(help="a zone", default="", choices=("", "a"))) if one.name == "zone" else one
+        for one in SERVICE
+    )
+    monkeypatch.setitem(validation._TABLES, "service", bounded)
+
+    def register(zone: str, run: AgentRun | None = None) -> str:
+        services, fields = (ServiceDefinition("w", "w"),), (LaterFields("service", "w", {"zone": zone}),)
+        return type(
+            upgraded.answer(builders.write(Register("n", "10.0.0.1", services=services, later_fields=fields, run=run)))
+        ).__name__
+
+    assert [register("a"), register("b"), register("b", AgentRun("r"))] == ["Written", "Error", "Written"]
+
+
+def test_a_bad_pattern_in_the_log_ends_no_server_that_meets_it(upgraded: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An earlier version has let it in."""
+    monkeypatch.setattr("coordd.server.rpc.validation.demand_readable", lambda command: None)
+    query = PreparedQuery("web", name="team-", template=True, regexp=DEEP)
+    written = expect(Written, upgraded.answer(builders.write(PutPreparedQuery("t", query))))
+    assert isinstance(written.result, Done)
+    assert "nests too deeply" in expect(Error, upgraded.answer(Read(FindPreparedQuery("team-x")))).text
+    method = upgraded.answer(builders.write(AclSetMethod("m", "jwt", config=NESTED)))
+    assert "JSON object" in msgspec.json.encode(method).decode()

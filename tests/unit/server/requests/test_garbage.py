@@ -1,0 +1,145 @@
+"""Bytes that are no request never end a server: they are dropped, or answered as invalid."""
+
+from collections.abc import Callable
+
+import msgspec
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from coordd.errors import TransportError
+from coordd.messages.client import (
+    PROTOCOL_VERSION,
+    Error,
+    Info,
+    Ok,
+    ReadResult,
+    Reply,
+    Request,
+    Servers,
+    ServersRequest,
+    View,
+    Write,
+)
+from coordd.messages.codec import (
+    MAX_FRAME_BYTES,
+    decode_peer,
+    decode_reply,
+    decode_request,
+    encode_peer,
+    encode_reply,
+    encode_request,
+)
+from coordd.messages.codec import decode_reply as read_reply
+from coordd.messages.command import KvPut, encode
+from coordd.messages.local import decode_local_request
+from coordd.messages.peer import StateWanted
+from coordd.messages.query import Keys
+from coordd.server.requests.client_handler import ClientAnswers
+from coordd.server.rpc.replies import Waiter
+from coordd.server.runtime.metrics import Observed
+from tests.unit.server.builders import expect, sid
+from tests.unit.server.support import Desk
+
+NO_UTF8 = b"\xff\xfe\xfd"
+NESTED = b"\x91" * 400_000 + b"\x01"
+"""An array in an array, and so on, deeper than any version of Python reads: 3.14 skips 170,000."""
+REQUEST = encode_request(Request(PROTOCOL_VERSION, 1, "", 1000, ServersRequest()))
+
+
+def with_a_field_too_many(frame: bytes) -> bytes:
+    """A nested one, as of a later version: readers skip what they do not know."""
+    return bytes([frame[0] + 1]) + frame[1:] + NESTED
+
+
+def test_a_token_that_is_no_text_is_dropped(desk: Desk) -> None:
+    frame = encode_request(Request(PROTOCOL_VERSION, 1, "abc", 1000, ServersRequest()))
+    desk.mailbox.frames.append((b"c", frame.replace(b"abc", NO_UTF8)))
+    desk.run()
+    assert isinstance(desk.answer(ServersRequest()), Servers), "it goes on answering"
+
+
+def test_a_command_with_a_key_that_is_no_text_or_a_field_too_many_is_invalid(desk: Desk) -> None:
+    """The latter would be logged as it is, and could mean something to a later version."""
+    command = encode(KvPut("abc", b"v"))
+    longer = msgspec.msgpack.encode([*msgspec.msgpack.decode(command), "from the future"])
+    for odd in (command.replace(b"abc", NO_UTF8), longer):
+        assert expect(Error, desk.answer(Write(msgspec.Raw(odd)))).code == "invalid"
+
+
+@pytest.mark.parametrize(
+    "frame",
+    [
+        with_a_field_too_many(REQUEST),
+        encode_request(Request(PROTOCOL_VERSION, 1, "", 1000, Write(msgspec.Raw(NESTED)))),
+    ],
+    ids=["field too many", "command"],
+)
+def test_a_request_that_is_nested_deeply_does_not_end_a_server(desk: Desk, frame: bytes) -> None:
+    desk.mailbox.frames.append((b"stranger", frame))
+    desk.run()
+    assert isinstance(desk.answer(ServersRequest()), Servers), "it goes on answering"
+
+
+@pytest.mark.parametrize(
+    ("decode", "frame"),
+    [
+        (decode_request, REQUEST),
+        (decode_local_request, REQUEST),
+        (decode_reply, encode_reply(Reply(1, Ok()))),
+        (decode_peer, encode_peer("c1", StateWanted(sid("s1"), sid("s2"), 0))),
+    ],
+    ids=lambda value: getattr(value, "__name__", ""),
+)
+def test_what_is_nested_deeply_is_unreadable_on_every_socket(decode: Callable[[bytes], object], frame: bytes) -> None:
+    decode(frame)
+    with pytest.raises(TransportError, match="unreadable"):
+        decode(with_a_field_too_many(frame))
+
+
+@given(st.binary(max_size=64), st.integers(0, 40), st.integers(1, 255))
+def test_no_bytes_raise_anything_but_a_transport_error(junk: bytes, at: int, flip: int) -> None:
+    frame = bytearray(
+        encode_request(Request(PROTOCOL_VERSION, 1, "token", 1000, Write(msgspec.Raw(encode(KvPut("key", b"v"))))))
+    )
+    frame[at % len(frame)] ^= flip
+    for decode in (decode_peer, decode_reply):
+        for data in (junk, bytes(frame)):
+            try:
+                decode(data)
+            except TransportError:
+                continue
+
+
+class Socket:
+    def __init__(self, room: int = 1 << 30) -> None:
+        self.frames: list[bytes] = []
+        self._room = room
+
+    def send(self, connection: bytes, frame: bytes) -> bool:
+        if len(frame) > self._room:
+            return False
+        self.frames.append(frame)
+        return True
+
+
+def test_an_answer_too_large_for_a_frame_becomes_an_error() -> None:
+    socket = Socket()
+    answers = ClientAnswers(socket, Observed())  # type: ignore[arg-type]
+    assert answers.answer(Waiter(b"c", 7, 1.0), Info({"text": "x" * (MAX_FRAME_BYTES + 1)}))
+    reply = read_reply(socket.frames[0])
+    assert isinstance(reply.body, Error)
+    assert (reply.id, reply.body.code) == (7, "invalid")
+
+
+def test_a_read_whose_answer_finds_no_room_may_be_tried_again() -> None:
+    """Its client would wait in vain. To a subscriber an error is the end: a view waits for room."""
+    socket = Socket(room=1000)
+    answers = ClientAnswers(socket, Observed())  # type: ignore[arg-type]
+    keys = Keys(("k" * 1001,))
+    assert not answers.answer(Waiter(b"c", 7, 1.0), View(1, 1, 0, keys))
+    assert socket.frames == []
+    assert not answers.answer(Waiter(b"c", 8, 1.0), ReadResult(1, keys))
+    reply = read_reply(socket.frames[0])
+    assert isinstance(reply.body, Error)
+    assert (reply.id, reply.body.code) == (8, "busy")

@@ -1,0 +1,94 @@
+"""Writes that are sure to be refused stay out of the log, and quotas can't be evaded."""
+
+import pytest
+
+from coordd.messages import acl
+from coordd.messages import command as c
+from coordd.messages.client import Written
+from coordd.messages.datacenter import JoinDatacenter
+from coordd.server.leader.token_quotas import Shares
+from tests.unit.server.builders import expect, write
+from tests.unit.server.conftest import MakeDesk
+from tests.unit.server.requests.test_api import ELSEWHERE, ROOT, USER, code, hashed, secured
+from tests.unit.server.support import Desk
+
+CLIENT = 77
+REFUSED = (
+    c.AclBootstrap("again", bytes(32)),
+    acl.AclStart("again", bytes(32)),
+    acl.AclEnrol("agent", bytes(32), "n9"),
+    JoinDatacenter("dc2", "c2", ELSEWHERE, "dc1", secret=b"wrong"),
+)
+
+
+def name(command: c.Command) -> str:
+    return type(command).__name__
+
+
+def last(desk: Desk) -> int:
+    return desk.world.node.raft.replica.log.last
+
+
+@pytest.fixture
+def guarded(make_desk: MakeDesk) -> Desk:
+    desk = secured(make_desk)
+    desk.answer(write(c.RegisterClient("agent", CLIENT)), token=ROOT)
+    return desk
+
+
+@pytest.mark.parametrize("command", REFUSED, ids=name)
+def test_refused_write_with_a_sequence_number_is_not_logged(guarded: Desk, command: c.Command) -> None:
+    guarded.answer(write(c.KvPut("a", b""), client=CLIENT, number=5, lowest=5), token=ROOT)
+    before = last(guarded)
+    for number in (6, 1):
+        reply = expect(Written, guarded.answer(write(command, client=CLIENT, number=number, lowest=number)))
+        assert expect(c.Failure, reply.result).code == "denied"
+    assert last(guarded) == before
+
+
+@pytest.mark.parametrize("command", [*REFUSED, c.DestroySession("missing")], ids=name)
+def test_refused_write_is_not_logged_while_the_leader_has_no_lease(guarded: Desk, command: c.Command) -> None:
+    before = last(guarded)
+    guarded.world.now += 0.2
+    assert not guarded.side.reads.is_current()
+    assert code(guarded.answer(write(command))) == "Written"
+    assert last(guarded) == before
+
+
+def test_repeated_bootstrap_gets_its_first_result(upgraded: Desk) -> None:
+    upgraded.answer(write(c.RegisterClient("agent", CLIENT)))
+    body = write(acl.AclStart("root", hashed(ROOT)), client=CLIENT, number=1, lowest=1)
+    first = upgraded.answer(body)
+    assert expect(Written, first).result == c.Done(last(upgraded))
+    assert upgraded.answer(body) == first
+    assert expect(Written, first).result == c.Done(last(upgraded))
+
+
+def test_invalid_bootstrap_is_not_logged_before_the_first_valid_one(upgraded: Desk) -> None:
+    upgraded.answer(write(acl.AclConfigure("deny")))
+    before = last(upgraded)
+    reply = expect(Written, upgraded.answer(write(acl.AclStart("root", b"short"))))
+    assert expect(c.Failure, reply.result).code == "invalid"
+    assert last(upgraded) == before
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        c.AclBootstrap("x" * 1_000_000, bytes(32)),
+        acl.AclEnrol("agent", bytes(1_000_000), "n9"),
+        JoinDatacenter("dc2", "c2", ELSEWHERE, "dc1", secret=b"invited", shown_hash=bytes(1_000_000)),
+    ],
+    ids=name,
+)
+def test_large_command_that_needs_no_permission_is_invalid(guarded: Desk, command: c.Command) -> None:
+    assert code(guarded.answer(write(command))) == "invalid"
+
+
+def test_clients_without_an_id_count_for_their_token(guarded: Desk) -> None:
+    guarded.duties._client_shares = Shares(16, "clients")
+    replies = [guarded.answer(write(c.RegisterClient()), token=USER) for _ in range(5)]
+    assert [code(reply) for reply in replies] == ["Written"] * 4 + ["busy"]
+    client = expect(Written, replies[0]).result.index
+    reply = guarded.answer(write(c.KvPut("mine/new", b""), client=client, number=1, lowest=1), token=USER)
+    assert expect(c.Done, expect(Written, reply).result).ok

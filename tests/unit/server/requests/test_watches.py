@@ -1,0 +1,364 @@
+"""What sleeps until its data change: who is woken, in which order, how often, and who is forgotten."""
+
+import pytest
+
+from coordd.errors import BusyError
+from coordd.messages.client import Read, Subscribe
+from coordd.messages.query import KvGet, KvList, ListNodes, ListServices, Query, ServiceHealth
+from coordd.messages.timeline import ListTimeline
+from coordd.server.requests.watches import BlockedRead, Standing, Subscription, Watches
+from coordd.server.rpc.replies import Waiter, Waits
+from coordd.state.queries import topics
+from coordd.state.topics import Topic
+from tests.unit.server.builders import expect
+
+
+def watches(limit: int = 1000, idle: float = 30.0) -> Watches:
+    return Watches(limit, idle, topics)
+
+
+@pytest.fixture
+def w() -> Watches:
+    return watches()
+
+
+def waiter(request: int, connection: bytes = b"c", deadline: float = 1000.0) -> Waiter:
+    return Waiter(connection, request, deadline)
+
+
+def subscribe(
+    w: Watches,
+    number: int,
+    query: Query,
+    *,
+    credit: int = 8,
+    connection: bytes = b"c",
+    now: float = 0.0,
+    standing: Standing = "management",
+    token: str = "",
+) -> None:
+    w.subscribe(waiter(number, connection), token, Subscribe(number, query, credit), now, standing)
+
+
+def block(
+    w: Watches,
+    request: int,
+    query: Query,
+    until: float = 100.0,
+    *,
+    connection: bytes = b"c",
+    standing: Standing = "management",
+    token: str = "",
+) -> None:
+    w.block(waiter(request, connection), token, Read(query, index=1), until, standing)
+
+
+def due(w: Watches, limit: int = 1000) -> list[int]:
+    """The requests of those that are due, and that were taken."""
+    return [watch.waiter.request for watch in w.take_due(limit)]
+
+
+# --- topics -----------------------------------------------------------------------------------------------------------
+
+
+def test_a_blocking_read_is_woken_by_its_topic_alone(w: Watches) -> None:
+    block(w, 1, KvGet("a"))
+    block(w, 2, KvGet("b"))
+    block(w, 3, ServiceHealth("web"))
+    assert due(w) == []
+    w.changed([("kv", "b"), ("nodes",)])
+    assert due(w) == [2]
+    w.changed([("service", "web")])
+    assert due(w) == [3]
+
+
+@pytest.mark.parametrize(
+    ("prefix", "woken"),
+    [("", True), ("a", True), ("a/", True), ("a/b", True), ("a/bc", False), ("b", False), ("a/b/", False)],
+)
+def test_a_key_wakes_whoever_watches_one_of_its_prefixes(w: Watches, prefix: str, woken: bool) -> None:
+    block(w, 1, KvList(prefix))
+    block(w, 2, KvList("zzz"))
+    w.changed([("kv", "a/b")])
+    assert due(w) == ([1] if woken else [])
+
+
+def test_prefixes_are_found_while_any_watch_of_their_length_is_left(w: Watches) -> None:
+    block(w, 1, KvList("aa"))
+    subscribe(w, 2, KvList("bb"))
+    assert due(w) == [2]
+    w.changed([("kv", "aa1")])
+    (blocked,) = w.take_due(10)
+    w.end(blocked)
+    w.changed([("kv", "bb1")])
+    assert due(w) == [2]
+    w.unsubscribe(b"c", 2)
+    assert not w._prefix_lengths
+    assert not w._by_topic
+
+
+@pytest.mark.parametrize(
+    ("query", "topic"),
+    [
+        (ListTimeline(), ("timeline",)),
+        (ListTimeline(lock=""), ("locks",)),
+        (ListTimeline(key="a"), ("kv", "a")),
+    ],
+    ids=str,
+)
+def test_the_timeline_changes_all_the_time_and_wakes_once_a_second(w: Watches, query: Query, topic: Topic) -> None:
+    block(w, 1, query)
+    subscribe(w, 2, query)
+    block(w, 3, query, connection=b"gone")
+    assert due(w) == [2]
+    woken = []
+    for step in range(30):
+        w.changed([topic])
+        w.tick(step / 10)
+        woken.append(due(w))
+    assert [one for one in woken if one] == [[1, 2, 3]] * 3
+    w.changed([("acl",)])
+    assert due(w) == [1, 2, 3]
+
+
+def test_an_acl_change_wakes_everyone(w: Watches) -> None:
+    block(w, 1, KvGet("a"))
+    block(w, 2, ListNodes())
+    w.changed([("acl",)])
+    assert sorted(due(w)) == [1, 2]
+
+
+def test_who_arrived_first_is_woken_first(w: Watches) -> None:
+    for request in (5, 3, 9, 1):
+        block(w, request, KvGet("a"))
+    w.changed([("kv", "a")])
+    assert due(w, 3) == [5, 3, 9]
+    assert due(w) == [1]
+
+
+def test_several_changes_wake_once(w: Watches) -> None:
+    block(w, 1, KvList("a"))
+    w.changed([("kv", "a1"), ("kv", "a2")])
+    w.changed([("kv", "a3")])
+    assert due(w) == [1]
+
+
+# --- blocking reads ---------------------------------------------------------------------------------------------------
+
+
+def test_a_blocking_read_is_due_when_its_wait_is_over(w: Watches) -> None:
+    block(w, 1, KvGet("a"), until=10.0)
+    block(w, 2, KvGet("a"), until=20.0)
+    w.tick(9.9)
+    assert due(w) == []
+    w.tick(10.0)
+    assert due(w) == [1]
+
+
+def test_blocking_reads_are_judged_again_when_leadership_goes_and_subscriptions_are_not(w: Watches) -> None:
+    block(w, 1, KvGet("a"))
+    subscribe(w, 2, KvGet("a"))
+    assert due(w) == [2]
+    w.wake_blocked()
+    assert due(w) == [1]
+
+
+# --- subscriptions ----------------------------------------------------------------------------------------------------
+
+
+def test_a_subscription_is_due_at_once(w: Watches) -> None:
+    subscribe(w, 1, KvGet("a"))
+    assert due(w) == [1]
+    assert due(w) == []
+
+
+def test_without_credit_changes_are_folded_into_one(w: Watches) -> None:
+    subscribe(w, 1, KvGet("a"), credit=1)
+    subscription = expect(Subscription, *w.take_due(1))
+    subscription.credit, subscription.dirty = 0, False
+    for _ in range(3):
+        w.changed([("kv", "a")])
+    assert due(w) == []
+    assert subscription.dirty
+    w.credit(b"c", 1, 1, 0.0)
+    assert due(w) == [1]
+    assert due(w) == []
+
+
+def test_credit_without_a_change_wakes_nobody(w: Watches) -> None:
+    subscribe(w, 1, KvGet("a"))
+    subscription = expect(Subscription, *w.take_due(1))
+    subscription.dirty = False
+    w.credit(b"c", 1, 5, 0.0)
+    assert due(w) == []
+    assert subscription.credit == 13
+
+
+@pytest.mark.parametrize(("credit", "kept"), [(1 << 40, 64), (-5, 0), (8, 8)])
+def test_credit_is_bounded_from_the_first(w: Watches, credit: int, kept: int) -> None:
+    subscribe(w, 1, KvGet("a"), credit=credit)
+    subscription = expect(Subscription, *w.take_due(1))
+    assert subscription.credit == kept
+    w.credit(b"c", 1, 1 << 40, 0.0)
+    assert subscription.credit == 64
+    w.credit(b"c", 1, -7, 0.0)
+    assert subscription.credit == 64
+
+
+def test_subscribing_again_under_a_number_replaces(w: Watches) -> None:
+    subscribe(w, 1, KvGet("a"))
+    subscribe(w, 1, KvGet("b"))
+    assert len(w) == 1
+    assert due(w) == [1]
+    w.changed([("kv", "a")])
+    assert due(w) == []
+    w.changed([("kv", "b")])
+    assert due(w) == [1]
+
+
+def test_numbers_belong_to_their_connection(w: Watches) -> None:
+    subscribe(w, 1, KvGet("a"), connection=b"x")
+    subscribe(w, 1, KvGet("a"), connection=b"y")
+    assert len(w) == 2
+    w.unsubscribe(b"x", 1)
+    w.unsubscribe(b"x", 1)
+    assert len(w) == 1
+    w.changed([("kv", "a")])
+    assert [watch.waiter.connection for watch in w.take_due(10)] == [b"y"]
+
+
+def test_a_silent_client_loses_its_subscriptions_and_its_next_word_tells_so() -> None:
+    w = watches(idle=30.0)
+    subscribe(w, 1, KvGet("a"), connection=b"x", now=0.0)
+    subscribe(w, 1, KvGet("a"), connection=b"y", now=0.0)
+    assert w.heard(b"x", 20.0)
+    w.tick(30.1)
+    assert len(w) == 1
+    assert w.heard(b"x", 31.0)
+    assert not w.heard(b"y", 31.0)
+    assert not w.heard(b"never seen", 31.0)
+
+
+def test_whoever_has_none_left_is_told_so(w: Watches) -> None:
+    subscribe(w, 1, KvGet("a"))
+    w.unsubscribe(b"c", 1)
+    assert not w.heard(b"c", 1.0)
+
+
+def test_a_view_that_could_not_be_sent_is_due_when_its_client_is_heard(w: Watches) -> None:
+    subscribe(w, 1, KvGet("a"))
+    assert due(w) == [1]  # and it stays dirty: nobody could send it
+    assert w.heard(b"c", 1.0)
+    assert due(w) == [1]
+
+
+def test_credit_and_beginning_again_tell_that_there_is_room_for_all(w: Watches) -> None:
+    subscribe(w, 1, KvGet("a"))
+    subscribe(w, 2, KvGet("b"))
+    assert due(w) == [1, 2]
+    w.found_no_room(b"c")
+    w.credit(b"c", 1, 1, 0.0)
+    assert due(w) == [1, 2]
+    w.found_no_room(b"c")
+    subscribe(w, 3, KvGet("c"))
+    assert due(w) == [1, 2, 3]
+
+
+def test_beginning_again_and_credit_are_signs_of_life() -> None:
+    w = watches(idle=30.0)
+    subscribe(w, 1, KvGet("a"), now=0.0)
+    w.credit(b"c", 1, 1, 25.0)
+    w.tick(50.0)
+    assert len(w) == 1
+
+
+# --- limits -----------------------------------------------------------------------------------------------------------
+
+
+def test_there_is_a_limit_and_what_ends_makes_room() -> None:
+    w = watches(limit=2)
+    subscribe(w, 1, KvGet("a"), connection=b"x")
+    block(w, 2, KvGet("a"), connection=b"y")
+    with pytest.raises(BusyError, match="too many"):
+        block(w, 3, KvGet("a"), connection=b"z")
+    with pytest.raises(BusyError, match="too many"):
+        subscribe(w, 4, ListServices(), connection=b"z")
+    assert len(w) == 2
+    w.changed([("kv", "a")])
+    blocked = next(watch for watch in w.take_due(10) if isinstance(watch, BlockedRead))
+    w.end(blocked)
+    block(w, 5, KvGet("a"), connection=b"z")
+    assert len(w) == 2
+
+
+def test_one_connection_takes_its_share_and_several_take_all() -> None:
+    w = watches(limit=16)
+    for connection in (b"1", b"2", b"3", b"4"):
+        for request in range(2):
+            block(w, request, KvGet("a"), connection=connection)
+            subscribe(w, request, KvGet("a"), connection=connection)
+        if connection != b"4":
+            with pytest.raises(BusyError, match="over this connection"):
+                subscribe(w, 9, KvGet("a"), connection=connection)
+    assert len(w) == 16
+
+
+def test_a_share_follows_the_limit_when_that_changes() -> None:
+    w = watches(limit=4)
+    w.places.most = 8
+    block(w, 1, KvGet("a"))
+    block(w, 2, KvGet("a"))
+    with pytest.raises(BusyError, match="over this connection"):
+        block(w, 3, KvGet("a"))
+
+
+def test_strangers_share_some_places_over_however_many_connections() -> None:
+    w = watches(limit=16)
+    for request in range(4):
+        subscribe(w, request, KvGet("a"), connection=b"%d" % request, standing="stranger")
+    with pytest.raises(BusyError, match="without a valid token"):
+        block(w, 5, KvGet("a"), connection=b"5", standing="stranger")
+    block(w, 6, KvGet("a"), connection=b"5")
+    w.unsubscribe(b"0", 0)
+    block(w, 7, KvGet("a"), connection=b"5", standing="stranger")
+
+
+def test_one_token_leaves_places_over_however_many_connections_and_all_leave_some_for_management() -> None:
+    w = watches(limit=32)
+    for request in range(24):
+        block(w, request, KvGet("a"), connection=b"%d" % request, standing="known", token="one")
+    with pytest.raises(BusyError, match="with this token"):
+        block(w, 24, KvGet("a"), connection=b"24", standing="known", token="one")
+    for request in range(25, 31):
+        block(w, request, KvGet("a"), connection=b"%d" % request, standing="known", token="two")
+    with pytest.raises(BusyError, match="subscriptions; try"):
+        block(w, 31, KvGet("a"), connection=b"31", standing="known", token="two")
+    for request in (32, 33):
+        subscribe(w, request, KvGet("a"), connection=b"32", token="root")
+    with pytest.raises(BusyError, match="subscriptions; try"):
+        subscribe(w, 34, KvGet("a"), connection=b"32", token="root")
+
+
+def test_what_ends_leaves_nothing_behind() -> None:
+    w = watches(idle=30.0)
+    for number in range(50):
+        subscribe(w, number, KvList(f"p{number}"), connection=b"%d" % (number % 5))
+        block(w, 100 + number, KvGet(f"k{number}"), standing="known", token="t")
+    w.changed([("acl",)])
+    for watch in w.take_due(1000):
+        if isinstance(watch, BlockedRead):
+            w.end(watch)
+    w.tick(30.1)
+    assert len(w) == 0
+    assert not any([w._by_topic, w._prefix_lengths, w._blocked._of, w._clients, w.places._of, w.due])
+
+
+def test_a_blocked_read_is_found_without_a_look_at_all_others(w: Watches, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A group asks this of each watch that was woken, of which there may be thousands."""
+    block(w, 1, KvGet("a"))
+    w.wake_blocked()
+    (first,) = w.take_due(1)
+    monkeypatch.setattr(Waits, "__iter__", None)
+    assert w.holds(first)
+    block(w, 1, KvGet("a"))
+    assert not w.holds(first)

@@ -1,0 +1,1 @@
+"""Tests of replies, validation and delegated authorization."""

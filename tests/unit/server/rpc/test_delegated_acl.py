@@ -1,0 +1,227 @@
+"""What a group knows of the first cluster's tokens: two servers on one host, and the pipe between them."""
+
+import socket
+from collections.abc import Callable, Iterator
+from functools import partial
+
+import pytest
+
+from coordd.messages import command as c
+from coordd.messages.client import Body, Error, Read, ReadResult, Reply, ReplyBody, Subscribe, Unsubscribe, Written
+from coordd.messages.codec import decode_request, encode_reply
+from coordd.messages.datacenter import JoinDatacenter, LeaveDatacenter, ServerElsewhere
+from coordd.messages.groups import AddGroup
+from coordd.messages.keyspace import SetHistory
+from coordd.messages.mirror import CopiedTo, ReadCopy
+from coordd.messages.query import KvGet, KvList, ResolveToken, TokenRules
+from coordd.server.rpc.delegated_acl import KEPT_SECONDS, ToldRights
+from coordd.transport.pipe import Pipe
+from tests.unit.server.builders import expect, write
+from tests.unit.server.conftest import MakeDesk
+from tests.unit.server.requests.test_api import NOBODY, ROOT, USER, raise_level, secured
+from tests.unit.server.support import Desk
+
+PUT = write(c.KvPut("mine/a", b"1"))
+
+
+class Host:
+    """A server of the first cluster, and the group's server beside it."""
+
+    def __init__(self, parent: Desk, group: Desk) -> None:
+        self.parent, self.group = parent, group
+        raise_level(group)
+        first = JoinDatacenter("main", "c2", (ServerElsewhere("10.0.0.1:8311", "k" * 40),), "metrics", "s" * 64)
+        assert isinstance(group.answer(write(first)), Written)
+        self.pipe, theirs = map(Pipe, socket.socketpair())
+        self.told = group.side.reads.authority.told = ToldRights(theirs, group.clock)
+        self.answers = True
+        """Whether the first cluster's server does."""
+        self.asked: list[str] = []
+        """The tokens that it was asked for."""
+
+    def run(self) -> None:
+        for _ in range(6):
+            for frame in self.pipe.receive() if self.answers else ():
+                request = decode_request(frame)
+                self.asked.append(request.token)
+                self.parent.side.tell_rights(request, partial(self._say, request.id), self.parent.now)
+            self.parent.run()
+            self.told.take_in()
+            self.group.run()
+
+    def _say(self, number: int, body: ReplyBody) -> None:
+        self.pipe.send(encode_reply(Reply(number, body)))
+
+    def pass_time(self, seconds: float) -> None:
+        for _ in range(round(10 * seconds)):
+            for desk in (self.parent, self.group):
+                desk.pass_time(0.1)
+            self.told.tick()
+            self.run()
+
+    def begin(self, body: Body, token: str = "", connection: bytes = b"c") -> int:
+        return self.group.ask(body, token=token, connection=connection)
+
+    def codes(self, number: int) -> list[str]:
+        return [one.code if isinstance(one, Error) else type(one).__name__ for one in self.group.told.to(number)]
+
+    def ask(self, body: Body, token: str = "", connection: bytes = b"c") -> int:
+        """As `begin`, until nothing moves."""
+        number = self.begin(body, token, connection)
+        self.run()
+        return number
+
+    def code(self, body: Body, token: str = "", connection: bytes = b"c") -> str:
+        (found,) = self.codes(self.ask(body, token, connection))
+        return found
+
+
+@pytest.fixture
+def make_host() -> Iterator[Callable[[Desk, Desk], Host]]:
+    hosts: list[Host] = []
+
+    def make(parent: Desk, group: Desk) -> Host:
+        hosts.append(Host(parent, group))
+        return hosts[-1]
+
+    yield make
+    for host in hosts:
+        for pipe in (host.pipe, host.told.pipe):
+            assert pipe is not None
+            pipe.close()
+
+
+@pytest.fixture
+def host(make_host: Callable[[Desk, Desk], Host], make_desk: MakeDesk) -> Host:
+    return make_host(secured(make_desk), make_desk(1))
+
+
+def test_a_group_allows_what_the_first_cluster_does(host: Host) -> None:
+    assert host.code(PUT, USER) == "Written"
+    assert host.code(write(c.KvPut("other/a", b"1")), USER) == "denied"
+    for token in ("", "invented", NOBODY):
+        assert host.code(PUT, token) == "denied"
+        assert host.code(Read(KvGet("mine/a")), token) == "denied"
+        assert host.code(Read(KvGet("mine/a"), "consistent"), token) == "denied"
+    told = expect(ReadResult, *host.group.told.to(host.ask(Read(ResolveToken()), USER)))
+    assert isinstance(told.value, TokenRules)
+    assert (told.value.accessor, told.value.enabled) == ("user", True)
+    for command in (c.Register("n1", "10.0.0.1"), c.CreateSession("s", "n1"), c.AclBootstrap("a", bytes(32))):
+        assert host.code(write(command), ROOT) == "moved"
+
+
+def test_a_group_that_is_being_founded_lets_everybody_wait(host: Host) -> None:
+    assert host.code(write(LeaveDatacenter("main")), ROOT) == "Written"
+    assert host.code(PUT, ROOT) == host.code(Read(KvGet("mine/a")), ROOT) == "busy"
+
+
+def test_without_access_control_everybody_may_do_everything_until_it_is_turned_on(
+    make_host: Callable[[Desk, Desk], Host], make_desk: MakeDesk
+) -> None:
+    host = make_host(make_desk(1), make_desk(1))
+    assert host.code(PUT, "invented") == "Written"
+    host.parent.answer(write(c.AclBootstrap("root", bytes(32))))
+    host.answers = False
+    host.pass_time(2 * KEPT_SECONDS)
+    number = host.begin(PUT, "invented")
+    host.pass_time(KEPT_SECONDS + 1)
+    assert host.codes(number) == ["no-leader"], "nothing is allowed by memory"
+    host.answers = True
+    host.pass_time(1)
+    assert host.code(PUT, "invented") == host.code(PUT) == "denied"
+
+
+def test_a_deleted_token_ends_within_seconds_whatever_others_do(host: Host) -> None:
+    assert host.code(PUT, USER) == "Written"
+    host.parent.answer(write(c.AclDeleteToken("user")), token=ROOT)
+    for number in range(100):
+        host.begin(Read(KvList("mine/"), index=99, wait_ms=60_000), f"invented {number}", b"stranger")
+    for _ in range(round(KEPT_SECONDS)):
+        host.pass_time(1)
+        last = host.code(PUT, USER)
+    assert last == "denied"
+
+
+def test_strangers_take_no_room_from_others(host: Host) -> None:
+    host.told._places.most = 64 * 1024
+    host.answers = False
+    strange = [host.begin(PUT, f"invented {number}", b"stranger") for number in range(100)]
+    assert [code for number in strange for code in host.codes(number)] == ["busy"] * 96
+    host.answers = True
+    assert host.code(PUT, USER) == "Written"
+    assert {code for number in strange for code in host.codes(number)} == {"busy", "denied"}
+
+
+def test_connections_take_turns(host: Host) -> None:
+    host.answers = False
+    for number in range(200):
+        host.begin(PUT, f"invented {number}", b"stranger")
+    host.begin(PUT, USER)
+    host.answers = True
+    host.run()
+    assert host.asked.index(USER) <= 65
+
+
+def test_a_new_right_counts_at_once(host: Host) -> None:
+    """What was told of the token is from before."""
+    more = write(c.KvPut("more/a", b"1"))
+    assert host.code(more, USER) == "denied"
+    rules = '{"key_prefix": {"mine/": "write", "more/": "write"}}'
+    host.parent.answer(write(c.AclPutPolicy("some", rules)), token=ROOT)
+    assert host.code(more, USER) == "Written"
+    assert host.code(Read(KvGet("more/a"), "consistent"), USER) == "ReadResult"
+
+
+def test_a_token_in_use_is_asked_for_now_and_then(host: Host) -> None:
+    for _ in range(60):
+        host.pass_time(0.1)
+        assert host.code(PUT, USER) == "Written"
+    assert 2 <= host.asked.count(USER) <= 4
+    assert not host.told.is_silent
+
+
+def test_a_subscription_is_shown_nothing_before_its_token_is_known(host: Host) -> None:
+    host.answers = False
+    number = host.begin(Subscribe(1, KvGet("mine/a")), USER)
+    assert host.codes(number) == []
+    host.answers = True
+    host.run()
+    assert host.codes(number) == ["View"]
+    host.pass_time(3 * KEPT_SECONDS)  # nobody has used the token since
+    assert host.code(PUT, ROOT) == "Written"
+    host.pass_time(0.2)
+    assert host.codes(number) == ["View", "View"]
+    host.parent.answer(write(c.AclDeleteToken("user")), token=ROOT)
+    host.pass_time(2 * KEPT_SECONDS)
+    assert host.code(write(c.KvPut("mine/a", b"2")), ROOT) == "Written"
+    host.pass_time(0.2)
+    assert host.codes(number) == ["View", "View", "denied"]
+
+
+def test_who_ends_a_subscription_does_not_overtake_its_beginning(host: Host) -> None:
+    host.answers = False
+    host.begin(Subscribe(1, KvGet("mine/a")), USER)
+    ended = host.begin(Unsubscribe(1), USER)
+    host.answers = True
+    host.run()
+    assert host.codes(ended) == ["Ok"]
+    assert len(host.group.side.watches) == 0
+
+
+def test_who_waits_is_told_if_nothing_can_be_known(host: Host) -> None:
+    assert host.code(PUT, USER) == "Written"
+    index = host.group.world.node.machine.applied
+    reads = [host.begin(Read(KvGet("mine/a"), index=index, wait_ms=20_000), USER, b"r") for _ in range(2)]
+    watch = host.begin(Subscribe(1, KvGet("mine/a")), USER)
+    assert [host.codes(one) for one in (*reads, watch)] == [[], [], ["View"]]
+    host.answers = False
+    host.pass_time(30)
+    assert [host.codes(one) for one in (*reads, watch)] == [["no-leader"], ["no-leader"], ["View"]]
+
+
+def test_the_secret_of_the_group_copies_keys_and_nothing_else(host: Host) -> None:
+    host.parent.answer(write(AddGroup("metrics", "dc1", "")), token=ROOT)
+    (row,) = host.parent.world.node.machine.groups()
+    assert host.code(write(SetHistory(first_use=True)), ROOT) == "Written"
+    assert host.code(PUT, row.secret) == "denied"
+    assert host.code(Read(ReadCopy("mine/", CopiedTo())), row.secret) == "ReadResult"

@@ -1,0 +1,76 @@
+"""What a server takes and shows while its disk is full."""
+
+from unittest.mock import Mock
+
+import pytest
+
+from coordd.errors import DiskFullError
+from coordd.messages import command as c
+from coordd.messages.client import Error, Written
+from coordd.messages.command import KvPut
+from coordd.raft.output import Accepted
+from tests.unit.server.builders import expect, put, write
+from tests.unit.server.conftest import MakeDesk
+from tests.unit.server.requests.test_reads import get, value
+from tests.unit.server.support import World
+
+
+def test_what_frees_space_is_taken_while_there_is_none(make_desk: MakeDesk) -> None:
+    """Also from a client that is not registered yet."""
+    desk = make_desk(1)
+    desk.answer(write(c.KvPut("a", b"1")))
+    desk.world.node.reserve.whole = False
+    refused = expect(Error, desk.answer(write(c.KvPut("b", b"1"))))
+    assert (refused.code, "no space left" in refused.text) == ("busy", True)
+    for command in (c.RegisterClient(id=7), c.KvDelete("a"), c.KvDeleteTree("")):
+        assert isinstance(expect(Written, desk.answer(write(command))).result, c.Done)
+    desk.world.node.reserve.whole = True
+    assert isinstance(desk.answer(write(c.KvPut("b", b"1"))), Written)
+
+
+def test_what_the_leader_itself_removes_is_taken_too(make_desk: MakeDesk) -> None:
+    """Its other commands are due again once there is space."""
+    desk = make_desk(1)
+    desk.answer(write(c.CreateSession("s", "", ttl_ms=1_000, node_checks=())))
+    desk.world.node.reserve.whole = False
+    desk.pass_time(2.0)
+    assert desk.world.node.machine.sessions_alive() == []
+
+
+def test_what_was_applied_stays_readable_until_there_is_space_for_it(
+    make_desk: MakeDesk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    desk = make_desk(1)
+    node = desk.world.node
+    desk.write(KvPut("a", b"new"))
+
+    with monkeypatch.context() as patch:
+        patch.setattr(node.machine, "commit", Mock(side_effect=DiskFullError("no space")))
+        assert not node.commit_state(desk.now)
+        assert node.disk_full
+        assert value(get(desk, consistency="stale")) == b"new"
+    assert not node.commit_state(desk.now), "not again at once"
+    assert node.commit_state(desk.now + 1.0)
+    assert not node.disk_full
+    assert value(get(desk)) == b"new"
+
+
+def test_a_disk_stays_full_while_what_is_applied_can_not_be_committed(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A leader goes on sending entries. They wait, since what is held must find space all at once."""
+    node = world.node
+    facts: list[str] = []
+    node.on_fact = lambda fact: facts.append(fact.name)
+
+    assert isinstance(node.propose([put(f"k{number}") for number in range(3)], world.now), Accepted)
+    world.persist()
+    monkeypatch.setattr(node.machine, "_finish", Mock(side_effect=DiskFullError("no space")))
+    assert world.apply(1) is not None
+    for _ in range(3):
+        assert not node.commit_state(world.now)
+        assert node.disk_full
+        world.now += 0.3
+        assert world.apply(1) is None
+        world.now += 0.3
+    assert facts == ["disk full"]

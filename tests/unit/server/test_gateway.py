@@ -1,0 +1,387 @@
+"""The server's side of the gateway: a process only if it is needed, requests that pass, and what happens when it is lost."""
+
+import socket
+from collections.abc import Iterator
+from uuid import UUID
+
+import msgspec
+import pytest
+
+from coordd.messages import command as c
+from coordd.messages import gateway as g
+from coordd.messages.client import Error, ReadResult, ServersRequest, Unsubscribe, Written
+from coordd.messages.codec import elsewhere
+from coordd.messages.datacenter import (
+    Datacenters,
+    DatacentersRequest,
+    InviteDatacenter,
+    JoinDatacenter,
+    LeaveDatacenter,
+    Offer,
+    RenewDatacenter,
+    ServerElsewhere,
+)
+from coordd.messages.groups import AddGroup
+from coordd.messages.prepared_query import PreparedQuery, PutPreparedQuery
+from coordd.messages.query import KvGet, KvPairs, ListNodes, ServiceHealth
+from coordd.server import gateway
+from coordd.server.rpc.replies import Waiter
+from coordd.transport.pipe import Pipe
+from tests.unit.server.builders import expect, write
+from tests.unit.server.conftest import MakeDesk
+from tests.unit.server.requests.test_api import NOBODY, ROOT, Read, hashed, raise_level, secured
+from tests.unit.server.support import Desk
+
+DC2 = JoinDatacenter("dc2", "c2", (ServerElsewhere("10.2.0.1:8311", "k" * 40),), "dc1", "its token")
+ASKED = elsewhere("dc2", Read(KvGet("a")))
+
+
+class Child:
+    """The process, as the test plays it."""
+
+    def __init__(self) -> None:
+        ours, theirs = map(Pipe, socket.socketpair())
+        self.server_end, self.pipe = ours, theirs
+        self.status: int | None = None
+        self.killed = False
+
+    def poll(self) -> int | None:
+        return self.status
+
+    def kill(self) -> None:
+        self.killed = True
+
+    def heard(self) -> list[g.ToGateway]:
+        return [g.to_gateway.decode(frame) for frame in self.pipe.receive()]
+
+    def say(self, message: g.FromGateway) -> None:
+        assert self.pipe.send(g.encode_gateway(message))
+
+
+class Stage:
+    """A server that leads, and its children."""
+
+    def __init__(self, desk: Desk) -> None:
+        self.desk = desk
+        self.children: list[Child] = []
+        self.watched, self.logged = desk.world.watched, desk.world.log.events
+        desk.world.start_gateway = self._start
+        self.gateway = desk.side.gateway
+        raise_level(desk)
+
+    def _start(self) -> tuple[Pipe, Child]:
+        self.children.append(Child())
+        return self.children[-1].server_end, self.children[-1]
+
+    def tick(self, seconds: float = 0.0) -> None:
+        self.desk.world.now += seconds
+        self.gateway.take_in(self.desk.now)
+        self.gateway.tick(self.desk.now)
+        self.desk.run()
+
+    def joined(self, *, up: bool = True, token: str = "") -> Child:
+        assert isinstance(self.desk.answer(write(DC2), token=token), Written)
+        self.tick()
+        child = self.children[-1]
+        child.say(g.Told((line(up=up),)))
+        self.tick()
+        return child
+
+    def code(self, request: int) -> list[str]:
+        return [one.code if isinstance(one, Error) else type(one).__name__ for one in self.desk.told.to(request)]
+
+
+def line(*, up: bool = True, key: str = "k" * 40) -> g.Line:
+    return g.Line("dc2", up, 80_000, 10, "" if up else "cut", (ServerElsewhere("10.2.0.1:8311", key),))
+
+
+def staged(desk: Desk) -> Iterator[Stage]:
+    stage = Stage(desk)
+    yield stage
+    stage.gateway.close()
+    for child in stage.children:
+        child.pipe.close()
+
+
+@pytest.fixture
+def stage(make_desk: MakeDesk) -> Iterator[Stage]:
+    yield from staged(make_desk(1))
+
+
+@pytest.fixture
+def guarded(make_desk: MakeDesk) -> Iterator[Stage]:
+    """One with access control."""
+    yield from staged(secured(lambda: make_desk(1)))
+
+
+def test_a_cluster_alone_has_no_process(stage: Stage) -> None:
+    for _ in range(3):
+        stage.tick(10)
+    assert stage.children == []
+    assert stage.code(stage.desk.ask(ASKED)) == ["no-path"]
+
+
+def test_a_request_passes_with_the_token_of_its_caller_and_comes_back_as_it_is(stage: Stage) -> None:
+    child = stage.joined()
+    (configured,) = child.heard()
+    assert configured == g.Configure((g.Joined("dc2", "c2", DC2.servers, "its token"),), leads=True)
+    number = stage.desk.ask(ASKED, token="caller's", budget_ms=10_000)
+    asked = expect(g.Ask, *child.heard())
+    assert (asked.datacenter, asked.token, asked.body) == ("dc2", "caller's", ASKED.body)
+    assert 9_000 <= asked.budget_ms < 10_000
+    reply = msgspec.Raw(msgspec.msgpack.encode(ReadResult(5, KvPairs(()))))
+    child.say(g.Answer(asked.number, reply))
+    child.say(g.Answer(asked.number, reply))  # a second one is nobody's
+    stage.tick()
+    assert stage.desk.told.to(number) == [reply]
+
+
+def test_what_finds_no_path_is_counted(stage: Stage) -> None:
+    child = stage.joined(up=False)
+    child.heard()
+    number = stage.desk.ask(ASKED)  # the gateway may have a copy of the answer
+    asked = expect(g.Ask, *child.heard())
+    child.say(g.Failed(asked.number, Error("no-path", "No path to datacenter")))
+    stage.tick()
+    assert stage.code(number) == ["no-path"]
+    assert stage.code(stage.desk.ask(elsewhere("dc3", Read(KvGet("a"))))) == ["no-path"]
+    assert child.heard() == []
+    shown = expect(Datacenters, stage.desk.answer(DatacentersRequest()))
+    assert (shown.name, [(one.name, one.up, one.refused, one.fault) for one in shown.joined]) == (
+        "test",
+        [("dc2", False, 1, "cut")],
+    )
+    figures = stage.gateway.figures()
+    assert (figures["datacenters_joined"], figures["datacenters_cut"], figures["datacenter_refused"]) == (1, 1, 1)
+
+
+def test_a_line_that_still_connects_is_not_told_as_lost(stage: Stage) -> None:
+    assert isinstance(stage.desk.answer(write(DC2)), Written)
+    stage.tick()
+    for told in (g.Line("dc2", False, 0, -1, "", ()), line(), line(up=False)):
+        stage.children[-1].say(g.Told((told,)))
+        stage.tick()
+    assert stage.logged == ["datacenter reached", "datacenter lost"]
+
+
+def test_a_process_that_ends_is_started_again_after_a_growing_pause(stage: Stage) -> None:
+    child = stage.joined()
+    number = stage.desk.ask(ASKED, budget_ms=60_000)
+    child.pipe.close()
+    stage.tick()
+    assert stage.code(number) == ["outcome-unknown"]
+    assert stage.code(stage.desk.ask(ASKED)) == ["no-path"]
+    assert child.killed
+    stage.tick(0.5)
+    assert len(stage.children) == 1
+    stage.tick(1)
+    assert len(stage.children) == 2
+    stage.children[1].status = 1
+    stage.tick()
+    stage.tick(1.5)
+    assert len(stage.children) == 2
+    stage.tick(1)
+    assert len(stage.children) == 3
+    assert stage.watched == [True, False, True, False, True]
+
+
+def test_a_process_that_hangs_or_talks_nonsense_is_replaced(stage: Stage) -> None:
+    hanging = stage.joined()
+    stage.tick(16)
+    assert hanging.killed
+    stage.tick(2)
+    stage.children[1].pipe.send(b"\xc1")
+    stage.tick()
+    assert stage.children[1].killed
+
+
+def test_requests_end_with_their_time(stage: Stage) -> None:
+    child = stage.joined()
+    number = stage.desk.ask(ASKED, budget_ms=2_000)
+    stage.tick(3)
+    assert stage.code(number) == ["outcome-unknown"]
+    assert not child.killed
+    assert isinstance(child.heard()[-1], g.Forget)
+
+
+def waits(stage: Stage, count: int, connection: bytes, token: str = "") -> list[str]:
+    """Reads that wait in dc2 for a change. How those end that did not pass."""
+    asked = elsewhere("dc2", Read(KvGet("a"), "stale", index=7, wait_ms=600_000))
+    numbers = [stage.desk.put_in(asked, token=token, connection=connection, budget_ms=3_600_000) for _ in range(count)]
+    stage.desk.run()
+    return [code for number in numbers for code in stage.code(number)]
+
+
+def forgotten(child: Child) -> int:
+    return sum(isinstance(one, g.Forget) for one in child.heard())
+
+
+def test_reads_that_wait_elsewhere_leave_room_and_end_with_their_clients(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(gateway, "MOST_WAITING", 64)
+    child = stage.joined()
+    assert waits(stage, 20, b"greedy") == ["busy"] * 4
+    assert waits(stage, 16, b"modest") == []
+    child.heard()
+    assert stage.code(stage.desk.ask(ASKED, connection=b"greedy")) == []  # it passes, and is no wait
+    quick = expect(g.Ask, *child.heard())
+    assert stage.code(stage.desk.ask(Unsubscribe(0, quick.number), connection=b"stranger")) == ["Ok"]
+    assert forgotten(child) == 0
+    stage.desk.mailbox.lost.add(b"greedy")
+    stage.desk.pass_time(3)
+    assert forgotten(child) == 17
+    assert waits(stage, 16, b"other") == []
+    last = stage.desk._number
+    stage.desk.ask(Unsubscribe(0, last), connection=b"other")
+    assert forgotten(child) == 1
+    assert waits(stage, 2, b"other") == ["busy"]
+
+
+def test_clients_without_a_token_leave_room_for_those_whose_token_was_accepted_there(
+    guarded: Stage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(gateway, "MOST_WAITING", 64)
+    child = guarded.joined(token=ROOT)
+    child.heard()
+    guarded.desk.ask(ASKED, token="of dc2")
+    asked = expect(g.Ask, *child.heard())
+    child.say(g.Answer(asked.number, msgspec.Raw(b"\x01")))
+    guarded.tick()
+    assert [len(waits(guarded, 8, b"%d" % number, f"guess {number}")) for number in range(4)] == [0, 0, 8, 8]
+    assert waits(guarded, 8, b"honest", "of dc2") == []
+    child.heard()
+    guarded.desk.ask(elsewhere("dc2", ServersRequest()), token="guess 4")  # whose token is not looked at
+    asked = expect(g.Ask, *child.heard())
+    child.say(g.Answer(asked.number, msgspec.Raw(b"\x01")))
+    guarded.tick()
+    assert len(waits(guarded, 8, b"4", "guess 4")) == 8
+
+
+def test_the_leader_keeps_the_present_servers_of_the_other_side(stage: Stage) -> None:
+    child = stage.joined()
+    stage.tick(11)
+    child.say(g.Told((line(key="n" * 40),)))
+    stage.tick()
+    stage.tick(0.1)
+    ((row, servers),) = stage.desk.world.node.machine.datacenters()
+    assert (servers[0].public_key, row.token) == ("n" * 40, "its token")
+
+
+def test_the_gateway_reads_here_and_writes_only_what_is_meant_for_it(stage: Stage) -> None:
+    child = stage.joined()
+    child.heard()
+    bodies = (
+        Read(ListNodes()),
+        write(RenewDatacenter("dc2", "c2", DC2.servers)),
+        write(c.KvPut("a", b"")),
+        DatacentersRequest(),
+    )
+    for number, body in enumerate(bodies):
+        child.say(g.Own(number, msgspec.Raw(msgspec.msgpack.encode(body))))
+    stage.tick()
+    answers = {one.number: one.body for one in child.heard() if isinstance(one, g.OwnAnswer)}
+    assert [type(answers[number]) for number in range(4)] == [ReadResult, Written, Error, Error]
+
+
+def test_for_failover_a_token_of_this_cluster_is_judged_here(guarded: Stage) -> None:
+    child = guarded.joined(token=ROOT)
+    child.heard()
+    asked = elsewhere("dc2", Read(ServiceHealth("web")), "web")
+    assert guarded.code(guarded.desk.ask(asked, token=NOBODY)) == ["denied"]
+    guarded.desk.ask(asked, token=ROOT)
+    assert expect(g.Ask, *child.heard()).service == "web"
+
+
+def test_a_prepared_query_fails_over_with_its_own_token(guarded: Stage) -> None:
+    query = PreparedQuery("web", "best", datacenters=("dc2",))
+    stored = PutPreparedQuery(str(UUID(int=1)), query, secret_hash=hashed(ROOT))
+    assert isinstance(guarded.desk.answer(write(stored), token=ROOT), Written)
+    child = guarded.joined(token=ROOT)
+    child.heard()
+    guarded.desk.ask(elsewhere("dc2", Read(ServiceHealth("web")), "web", "best"), token=NOBODY)
+    passed = expect(g.Ask, *child.heard())
+    assert passed.choice is not None
+    assert (passed.service, passed.choice.name) == ("web", "best")
+    for other in (elsewhere("dc2", Read(ServiceHealth("db")), "db", "best"), elsewhere("dc2", ASKED, "web", "best")):
+        assert guarded.code(guarded.desk.ask(other, token=NOBODY)) == ["denied"]
+
+
+def test_the_process_ends_when_the_last_datacenter_is_left(stage: Stage) -> None:
+    child = stage.joined()
+    assert isinstance(expect(Written, stage.desk.answer(write(LeaveDatacenter("dc2")))).result, c.Done)
+    stage.tick()
+    assert child.killed
+    stage.tick(100)
+    assert len(stage.children) == 1
+
+
+def test_a_group_is_no_datacenter_and_its_id_is_learned(stage: Stage) -> None:
+    assert isinstance(stage.desk.answer(write(AddGroup("metrics", "test", "s" * 64))), Written)
+    stage.tick()
+    (child,) = stage.children
+    configured = expect(g.Configure, *child.heard())
+    assert configured.joined[0].cluster_id == ""
+    child.say(g.Told((g.Line("metrics", True, 1000, 10, "", configured.joined[0].servers, "c9"),)))
+    stage.tick()
+    stage.tick()
+    ((row, _),) = stage.desk.world.node.machine.datacenters()
+    assert row.cluster_id == "c9"
+    for groups, names in ((False, []), (True, ["metrics"])):
+        shown = expect(Datacenters, stage.desk.answer(DatacentersRequest(groups)))
+        assert [one.name for one in shown.joined] == names
+    figures = stage.gateway.figures()
+    assert [figures[name] for name in ("datacenters_joined", "groups", "groups_cut")] == [0, 1, 0]
+    child.say(g.Told((g.Line("metrics", False, 0, 9000, "cut", configured.joined[0].servers, "c9"),)))
+    stage.tick()
+    assert stage.gateway.figures()["groups_cut"] == 1
+    stage.tick(12)
+    fault = "its servers belong to another cluster now"
+    child.say(g.Told((g.Line("metrics", False, 1000, 10, fault, configured.joined[0].servers, "c10"),)))
+    stage.tick()
+    stage.tick()
+    ((row, _),) = stage.desk.world.node.machine.datacenters()
+    assert row.cluster_id == "c10"
+
+
+def test_what_the_server_itself_asks_comes_back_to_it(stage: Stage) -> None:
+    child = stage.joined()
+    child.heard()
+    answers: list[object] = []
+    waiter = Waiter(b"", 0, stage.desk.now + 5, then=answers.append)
+    stage.gateway.ask("t", ASKED, waiter, stage.desk.now)
+    asked = expect(g.Ask, *child.heard())
+    child.say(g.Answer(asked.number, msgspec.Raw(b"\x01")))
+    stage.tick()
+    assert answers == [msgspec.Raw(b"\x01")]
+
+
+def test_what_another_cluster_says_of_its_servers_is_checked_as_files_are(stage: Stage) -> None:
+    for address, key in (("no address", "k" * 40), ("10.2.0.1:0", "k" * 40), ("10.2.0.1:8311", "\\" * 40)):
+        servers = (ServerElsewhere(address, key),)
+        for said in (msgspec.structs.replace(DC2, servers=servers), RenewDatacenter("dc2", "c2", servers)):
+            assert expect(Error, stage.desk.answer(write(said))).code == "invalid"
+
+
+def test_the_token_of_another_cluster_is_no_other_spelling_of_one_that_is_there(stage: Stage) -> None:
+    offer = Offer("ABCDEF01")
+    for said in (InviteDatacenter(bytes(32), 1 << 62, offer), msgspec.structs.replace(DC2, offer=offer)):
+        assert "capital letters" in expect(Error, stage.desk.answer(write(said))).text
+
+
+def test_what_a_datacenter_has_told_itself_outlives_what_its_lost_line_knew(stage: Stage) -> None:
+    child = stage.joined()
+    child.say(g.Told((line(up=False),)))
+    stage.tick()
+    moved = (ServerElsewhere("10.2.0.99:8311", "k" * 40),)
+    assert isinstance(stage.desk.answer(write(RenewDatacenter("dc2", "c2", moved))), Written)
+    stage.tick(60)
+    ((_, servers),) = stage.desk.world.node.machine.datacenters()
+    assert servers == moved
+
+
+def test_only_operators_are_told_why_a_datacenter_is_lost(guarded: Stage) -> None:
+    guarded.joined(up=False, token=ROOT)
+    for token, fault in ((ROOT, "cut"), (NOBODY, ""), ("", "")):
+        found = expect(Datacenters, guarded.desk.answer(DatacentersRequest(), token=token))
+        assert [one.fault for one in found.joined] == [fault]

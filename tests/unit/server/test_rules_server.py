@@ -1,0 +1,82 @@
+"""Rules of the list (docs/dev/rules.md) that live in the server's room and have no other test."""
+
+import time
+from pathlib import Path
+from unittest.mock import MagicMock
+
+import pytest
+
+from coordd.messages.client import Read, ReadResult
+from coordd.messages.command import KvPut
+from coordd.messages.query import KvGet
+from coordd.server import daemon
+from coordd.server.runtime.metrics import Observed
+from coordd.server.settings import ServerSettings, core_settings
+from coordd.settings.config import load
+from tests.unit.server.support import Desk
+from tests.unit.settings.test_server_settings import EXAMPLE
+
+
+def test_rule_59_the_lease_leaves_a_tenth_of_the_election_timeout_to_clocks_that_drift() -> None:
+    core = core_settings(load(ServerSettings, EXAMPLE).raft)
+    assert 0 < core.lease_duration < 0.9 * core.election_timeout
+
+
+def test_rule_60_the_clock_counts_suspend(monkeypatch: pytest.MonkeyPatch) -> None:
+    clocks = {time.CLOCK_BOOTTIME: 5000.0, time.CLOCK_MONOTONIC: 1.0}  # a host that slept for long
+    with monkeypatch.context() as patched:
+        patched.setattr(time, "clock_gettime", clocks.__getitem__)
+        assert daemon.boot_clock()() == 5000.0
+
+
+@pytest.mark.parametrize("consistency", ["default", "consistent", "stale"])
+def test_rule_64_reads_leave_the_log_alone(desk: Desk, consistency: str) -> None:
+    desk.write(KvPut("a", b"1"))
+    log = desk.world.node.raft.replica.log
+    before = log.last
+    for _ in range(20):
+        if consistency == "default":
+            desk.world.node.raft.replica.leading.lease_until = 0.0  # type: ignore[union-attr]
+        assert isinstance(desk.answer(Read(KvGet("a"), consistency)), ReadResult)  # type: ignore[arg-type]
+    assert log.last == before
+
+
+def test_rule_101_a_loop_that_stood_still_shows_though_a_heartbeat_waited(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It is taken in first, and puts the next deadline off."""
+    loop, never = MagicMock(_observed=Observed(), _often_at=float("inf")), float("inf")
+    loop._clients.awake = loop._snapshots.active = loop._small_writes.waiting = False
+    loop._node.machine.applied = loop._node.committed = 0
+    loop._care.scrubbing.next_at, loop._node.next_deadline = never, 90.0
+    loop._peers.take_in.side_effect = lambda clock: setattr(loop._node, "next_deadline", never)
+    monkeypatch.setattr(daemon, "clock", lambda: 100.0)
+    daemon.Daemon._turn(loop, {loop._peer_sockets})
+    assert not loop._node.tick.called
+    assert loop._observed.tick_late_ms_max == 10_000
+
+
+def test_rule_101_what_follows_a_slow_write_in_a_turn_happens_after_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The core has heard of the write's end: its time never falls."""
+    loop, time_now = MagicMock(_observed=Observed(), _often_at=0.0), [100.0]
+
+    def write() -> bool:
+        time_now[0] += 5.0
+        return True
+
+    loop._small_writes.write.side_effect = write
+    loop._clients.awake = loop._snapshots.active = False
+    loop._node.machine.applied, loop._node.committed = 0, 1
+    loop._care.scrubbing.next_at = loop._node.next_deadline = float("inf")
+    monkeypatch.setattr(daemon, "clock", lambda: time_now[0])
+    daemon.Daemon._turn(loop, set())
+    loop._apply.assert_called_once_with(105.0)
+    loop._often.assert_called_once_with(105.0)
+
+
+def test_a_leader_whose_state_is_lost_tells_its_figures(tmp_path: Path) -> None:
+    """It samples them until another one leads, and the damaged file has been set aside."""
+    loop = MagicMock(_started=0.0)
+    loop._node.has_state, loop._files.path.return_value = False, tmp_path / "gone"
+    loop._writer.latency.quantile.return_value = loop._clients.proposals.latency.quantile.return_value = 0.0
+    loop._node.raft.replica.election_timeout, loop._settings.data_dir = 1.0, tmp_path
+    loop._clients.proposals.__len__.return_value = loop._clients.watches.__len__.return_value = 0
+    assert daemon.Daemon._figures(loop)["state_bytes"] == 0

@@ -1,0 +1,37 @@
+"""The folder of the example files, and what each program must refuse in such a file."""
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from coordd.errors import ConfigError
+from coordd.settings.config import build, describe
+
+CONFIGS = Path(__file__).parents[3] / "configs"
+
+
+def tables(cls: type) -> list[str]:
+    """Dotted names of all tables in `cls`, "" for the file itself."""
+    return ["", *dict.fromkeys(row.key.rpartition(".")[0] for row in describe(cls) if "." in row.key)]
+
+
+def check_strict(values: dict[str, Any], cls: type, table: str) -> None:
+    """An unknown key in `table` of otherwise good values is refused by file, key and nearest known key."""
+    inner: Any = values
+    path = ""
+    for part in filter(None, table.split(".")):
+        name = part.removesuffix("[]")
+        inner = inner.setdefault(name, [{}] if part.endswith("[]") else {})
+        path += name
+        if part.endswith("[]"):
+            inner, path = inner[0], path + "[0]"
+        path += "."
+    known = next(row.key for row in describe(cls) if row.key.rpartition(".")[0] == table)
+    nearest = known.rpartition(".")[2]
+    inner[nearest + "x"] = 1
+    with pytest.raises(ConfigError) as caught:
+        build(cls, values, "example.toml")
+    text = str(caught.value)
+    assert text.startswith(f"example.toml: {path}{nearest}x is not a known setting; the nearest is ")
+    assert text.endswith(nearest)

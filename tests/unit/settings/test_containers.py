@@ -1,0 +1,56 @@
+"""What stands in configs/containers and on its page: settings that exist."""
+
+import re
+import textwrap
+import tomllib
+from pathlib import Path
+
+import pytest
+
+from coordd.server.settings import ServerSettings
+from coordd.settings.config import build
+from coordd.settings.environment import AGENT, SERVER, unknown_variables
+from coordd_agent.settings import AgentSettings
+from package_version import PACKAGED
+from tests.unit.settings.examples import CONFIGS
+
+PAGES = [CONFIGS.parent / "docs" / name for name in ("containers.md", "kubernetes.md")]
+FILES = [*sorted((CONFIGS / "containers").iterdir()), *PAGES]
+OF_COMPOSE = {"COORDD_IMAGE"}
+
+
+def variables(text: str) -> dict[str, str]:
+    return dict.fromkeys(set(re.findall(r"\bCOORDD_[A-Z_]+", text)) - OF_COMPOSE, "x")
+
+
+@pytest.mark.parametrize("file", FILES, ids=lambda file: file.name)
+def test_every_variable_is_a_setting(file: Path) -> None:
+    found = variables(file.read_text(encoding="utf-8"))
+    assert unknown_variables(ServerSettings, SERVER, found) == []
+    assert unknown_variables(AgentSettings, AGENT, found) == []
+
+
+def test_a_misspelt_variable_is_noticed() -> None:
+    assert unknown_variables(ServerSettings, SERVER, variables("- COORDD_JOINS: s1"))
+
+
+def settings_in_kubernetes() -> dict[str, object]:
+    text = (CONFIGS / "containers" / "kubernetes.yaml").read_text(encoding="utf-8")
+    return tomllib.loads(textwrap.dedent(text.partition("server.toml: |\n")[2].partition("---")[0]))
+
+
+def test_the_servers_in_kubernetes_have_good_settings(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("socket.gethostname", lambda: "coordd-0")
+    settings = build(ServerSettings, settings_in_kubernetes(), "server.toml")
+    assert settings.name in settings.expected_names
+    assert len(settings.expected_names) == 3
+
+
+def test_the_image_overrides_no_setting_of_the_file_in_kubernetes() -> None:
+    of_image = variables((CONFIGS / "containers" / "Containerfile").read_text(encoding="utf-8"))
+    assert not of_image.keys() & {f"{SERVER}{key.upper()}" for key in settings_in_kubernetes()}
+
+
+def test_the_image_is_made_from_all_that_the_package_is() -> None:
+    taken = (CONFIGS.parent / ".dockerignore").read_text(encoding="utf-8").splitlines()
+    assert {f"!{name}" for name in PACKAGED} <= set(taken)

@@ -1,0 +1,124 @@
+"""Where a server listens whose address has a name."""
+
+from pathlib import Path
+from typing import Any, cast
+
+import pytest
+
+from coordd.errors import ConfigError
+from coordd.settings import host_address
+from coordd.settings.host_address import await_own, reached_at
+
+
+class Host:
+    """One with the address 10.0.0.1, whose name servers say something else each second."""
+
+    def __init__(self, *answers: tuple[str, ...]) -> None:
+        self.answers = list(answers)
+        self.said: list[dict[str, str]] = []
+
+    def look_up(self, address: str) -> tuple[str, ...]:
+        if not self.answers[0]:
+            raise ConfigError("the name s1 can't be resolved")
+        return self.answers[0]
+
+    def pause(self, seconds: float) -> None:
+        self.answers.pop(0)
+
+    def warning(self, event: str, **facts: str) -> None:
+        self.said.append({"event": event, **facts})
+
+    def address(self, address: str = "s1:1") -> str:
+        return await_own(address, cast(Any, self), look_up=self.look_up, pause=self.pause)
+
+
+@pytest.fixture(autouse=True)
+def _interfaces(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(host_address, "_interface_addresses", lambda: {"127.0.0.1", "10.0.0.1"})
+
+
+def test_others_reach_the_interface_with_the_default_route(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    (tmp_path / "route").write_text(
+        "Iface Destination Gateway Flags RefCnt Use Metric Mask MTU Window IRTT\n"
+        "wlan0 00000000 0100000A 0003 0 0 600 00000000 0 0 0\n"
+        "eth1 00000000 0100000A 0003 0 0 100 00000000 0 0 0\n"
+        "eth0 0000000A 00000000 0001 0 0 0 00FFFFFF 0 0 0\n"
+    )
+    zero = "0" * 32
+    (tmp_path / "ipv6_route").write_text(
+        f"{zero} 00 {zero} 00 {zero} 00000400 00000002 00000000 00000003 eth2\n"
+        f"{zero} 00 {zero} 00 {zero} ffffffff 00000001 00000000 00200200 lo\n"
+    )
+    assert host_address._default_interfaces(tmp_path) == ["eth1", "wlan0", "eth2"]
+    assert host_address._default_interfaces(tmp_path / "none") == []
+
+    hosts = {"lo": ["127.0.0.1"], "eth0": ["10.0.0.1"], "eth1": ["169.254.0.1", "10.1.0.1"]}
+    monkeypatch.setattr(host_address, "_addresses_by_interface", lambda: hosts)
+    find = host_address.find_host_address.__wrapped__
+    for interfaces, address in ((["eth1"], "10.1.0.1"), ([], "10.0.0.1")):
+        monkeypatch.setattr(host_address, "_default_interfaces", lambda interfaces=interfaces: interfaces)
+        assert find() == address
+        assert host_address.outside_address() == (address if interfaces else "")
+    del hosts["eth0"], hosts["eth1"]
+    assert find() == "127.0.0.1"
+
+
+def test_an_address_of_all_interfaces_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(host_address, "find_host_address", lambda: "10.0.0.1")
+    given = ("0.0.0.0:8310", "[::]:8310", "10.9.9.9:1", "s1:1")
+    assert [reached_at(one) for one in given] == ["10.0.0.1:8310", "10.0.0.1:8310", "10.9.9.9:1", "s1:1"]
+
+
+@pytest.mark.parametrize(
+    ("known", "named", "default", "place"),
+    [
+        ("10.0.0.1:1", [], "10.0.0.1", "10.0.0.1:1"),
+        ("s1:1", ["10.9.0.1"], "10.0.0.1", "s1:1"),
+        ("10.0.0.7:1", [], "10.0.0.1", "10.0.0.1:1"),  # the host has lost it
+        ("10.0.0.7:1", [], "", "10.0.0.1:1"),
+        ("127.0.0.1:1", [], "", "127.0.0.1:1"),  # founded before the network was up
+        ("127.0.0.1:1", [], "10.0.0.1", "10.0.0.1:1"),
+        ("10.0.0.1:1", ["10.0.0.7", "10.9.0.1"], "10.0.0.1", "10.9.0.1:1"),  # the default interface is behind NAT
+        ("10.9.0.1:1", ["10.0.0.1"], "10.0.0.1", "10.9.0.1:1"),  # an operator may have chosen it
+    ],
+)
+def test_where_a_server_is_reached_whose_settings_name_no_address(
+    monkeypatch: pytest.MonkeyPatch, known: str, named: list[str], default: str, place: str
+) -> None:
+    monkeypatch.setattr(host_address, "_interface_addresses", lambda: {"127.0.0.1", "10.0.0.1", "10.9.0.1"})
+    monkeypatch.setattr(host_address, "outside_address", lambda: default)
+    monkeypatch.setattr(host_address, "present_host_address", lambda: "10.0.0.1")
+    assert host_address.seen_from_outside(known, named) == place
+
+
+def test_a_host_without_a_network_keeps_its_address(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(host_address, "_addresses_by_interface", lambda: {"lo": ["127.0.0.1"]})
+    monkeypatch.setattr(host_address, "_interface_addresses", lambda: {"127.0.0.1"})
+    monkeypatch.setattr(host_address, "_default_interfaces", list)
+    assert host_address.seen_from_outside("10.0.0.1:1", []) == "10.0.0.1:1"
+
+
+def test_a_numeric_address_is_taken_as_it_is() -> None:
+    assert Host().address("10.0.0.9:1") == "10.0.0.9:1"
+
+
+def test_of_several_addresses_it_is_that_of_this_host() -> None:
+    host = Host(("127.0.0.1:1", "10.0.0.3:1", "10.0.0.1:1"))
+    assert host.address() == "10.0.0.1:1"
+    assert host.said == []
+
+
+def test_it_waits_until_the_name_means_this_host_and_says_so_once() -> None:
+    host = Host((), (), ("10.0.0.9:1",), ("10.0.0.9:1",), ("10.0.0.1:1",))
+    assert host.address() == "10.0.0.1:1"
+    assert [one["reason"] for one in host.said] == [
+        "the name s1 can't be resolved",
+        "s1:1 means 10.0.0.9:1, which is not this host",
+    ]
+
+
+def test_a_name_that_only_this_host_can_use_is_told() -> None:
+    host = Host(("127.0.1.1:1",))
+    assert host.address() == "127.0.1.1:1"
+    assert host.address("localhost:1") == "127.0.1.1:1"
+    assert [one["event"] for one in host.said] == ["listens for this host alone"]

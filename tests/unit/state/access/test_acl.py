@@ -1,0 +1,431 @@
+"""Tokens and policies in the state, what each request asks of a token, and what a token gets to see."""
+
+from hashlib import sha256
+
+import pytest
+
+from coordd.access.authorizer import Authorizer
+from coordd.access.rules import parse_rules
+from coordd.messages import query as ask
+from coordd.messages.archive import SaveRequest
+from coordd.messages.client import AgentBeat, Body, HealthRequest, ServersRequest, TransferRequest
+from coordd.messages.command import (
+    AclBootstrap,
+    AclDeletePolicy,
+    AclDeleteToken,
+    AclPutPolicy,
+    AclPutToken,
+    AcquireLocks,
+    CheckDefinition,
+    Command,
+    CreateSession,
+    Deregister,
+    DestroySession,
+    ExpireClients,
+    ExpireSessions,
+    ForceLockRelease,
+    KvDelete,
+    KvDeleteTree,
+    KvPut,
+    LaterFields,
+    LockAcquire,
+    LockCancel,
+    LockRelease,
+    Register,
+    RegisterClient,
+    ReleaseLocks,
+    ServiceDefinition,
+    ServiceDetails,
+    SetNodeStatus,
+)
+from coordd.messages.keyspace import Choice, Compare, DeleteRange, KvChange, KvRead, ListKvEvents, Put, ReadRange
+from coordd.messages.lock import GetLockGraph, ListSessionLocks, WantedLock
+from coordd.messages.query import ListPolicies, ListTokens, Query, ResolveToken, TokenRules
+from coordd.state.access import authorizers
+from coordd.state.access.permissions import Permission
+from coordd.state.limits import Limits
+from tests.unit.state.world import World
+
+READ_APP = '{"key_prefix": {"app/": "read"}}'
+
+
+def hashed(secret: str) -> bytes:
+    return sha256(secret.encode()).digest()
+
+
+def bootstrapped(world: World) -> None:
+    world.done(AclBootstrap("root", hashed("root-secret")))
+
+
+def authorizer(world: World, secret: str) -> Authorizer:
+    found = world.machine.authorizer(secret)
+    assert found is not None
+    return found[1]
+
+
+def only(rules: str) -> Authorizer:
+    return Authorizer([parse_rules(rules)])
+
+
+# --- tokens and policies ----------------------------------------------------------------------------------------------
+
+
+def test_everything_is_allowed_before_bootstrap(world: World) -> None:
+    assert not world.machine.acl_enabled
+    for secret in ("", "anything"):
+        assert authorizer(world, secret).allows("operator", "", "write")
+    assert world.value(ResolveToken()) == TokenRules("", enabled=False, management=False, rules=())
+
+
+def test_nobody_in_particular_can_not_be_the_first_manager(world: World) -> None:
+    world.failed(AclBootstrap("anonymous", hashed("x")))
+    assert not world.machine.acl_enabled
+
+
+def test_a_tokens_rights_follow_its_policies(world: World) -> None:
+    bootstrapped(world)
+    world.done(AclPutPolicy("app", READ_APP))
+    world.done(AclPutToken("t1", hashed("one"), ("app",)))
+    assert authorizer(world, "one").allows("key", "app/x", "read")
+    assert not authorizer(world, "one").allows("key", "app/x", "write")
+    world.done(AclPutPolicy("app", '{"key_prefix": {"app/": "write"}}'))
+    assert authorizer(world, "one").allows("key", "app/x", "write")
+    world.done(AclPutToken("t1", b"", ()))
+    assert not authorizer(world, "one").allows("key", "app/x", "read")
+    world.done(AclDeleteToken("t1"))
+    assert world.machine.authorizer("one") is None
+    world.done(AclDeleteToken("t1"))
+
+
+def test_everyone_has_the_anonymous_tokens_rights(world: World) -> None:
+    bootstrapped(world)
+    world.done(AclPutPolicy("dns", '{"service_prefix": {"": "read"}}'))
+    world.done(AclPutToken("anonymous", b"", ("dns",)))
+    assert world.machine.authorizer("")[0] == ""  # type: ignore[index]
+    assert authorizer(world, "").allows("service", "web", "read")
+    assert world.value(ResolveToken()) == TokenRules("", True, False, ('{"service_prefix": {"": "read"}}',))
+    world.failed(AclPutToken("anonymous", b"", (), management=True))
+    world.failed(AclPutToken("anonymous", hashed("x"), ()))
+
+
+def test_resolve_token_gives_what_an_agent_needs(world: World) -> None:
+    bootstrapped(world)
+    world.done(AclPutPolicy("b", "{}"))
+    world.done(AclPutPolicy("a", READ_APP))
+    world.done(AclPutToken("t1", hashed("one"), ("b", "a")))
+    found = world.machine.authorizer("one")
+    assert found is not None
+    answer = world.machine.query(ResolveToken(), found[1], found[0])
+    assert answer.value == TokenRules("t1", True, False, (READ_APP, "{}"))
+    answer = world.machine.query(ResolveToken(with_names=True), found[1], found[0])
+    assert answer.value == TokenRules("t1", True, False, (READ_APP, "{}"), policies=("a", "b"))
+
+
+@pytest.mark.parametrize(
+    ("command", "code"),
+    [
+        (AclPutPolicy("p", "{"), "invalid"),
+        (AclPutPolicy("", "{}"), "invalid"),
+        (AclPutPolicy("a b", "{}"), "invalid"),
+        (AclPutToken("t", b"short"), "invalid"),
+        (AclPutToken("t", b""), "invalid"),
+        (AclPutToken("t", hashed("x"), ("nope",)), "invalid"),
+        (AclPutToken("t", hashed("root-secret")), "conflict"),
+        (AclPutToken("root", b""), "conflict"),
+        (AclDeleteToken("root"), "conflict"),
+        (AclDeletePolicy("used"), "conflict"),
+    ],
+)
+def test_what_is_refused(world: World, command: Command, code: str) -> None:
+    bootstrapped(world)
+    world.done(AclPutPolicy("used", "{}"))
+    world.done(AclPutToken("user", hashed("user"), ("used",)))
+    world.failed(command, code)
+
+
+def test_no_management_token_is_planted_before_the_bootstrap(world: World) -> None:
+    world.failed(AclPutToken("early", hashed("early"), management=True), "denied")
+    world.done(AclPutToken("later", hashed("later")))
+
+
+def test_the_last_management_token_may_go_when_there_is_another(world: World) -> None:
+    bootstrapped(world)
+    world.done(AclPutToken("other", hashed("other"), management=True))
+    world.done(AclDeleteToken("root"))
+    world.failed(AclDeleteToken("other"), "conflict")
+
+
+def test_what_a_library_says_of_bad_rules_is_not_replicated(world: World) -> None:
+    """Its words change with its version, and a reply is part of the state."""
+    for rules in ("{", "[]", '{"key": {"a": "read",}}'):
+        assert world.failed(AclPutPolicy("p", rules)) == "the rules are no JSON of the expected form"
+    assert "'kye'" in world.failed(AclPutPolicy("p", '{"kye": {}}'))
+
+
+def test_a_bootstrap_takes_over_no_token_that_is_there(world: World) -> None:
+    """Else whoever bootstraps would be let in by the secret that somebody else drew for it."""
+    world.done(AclPutToken("root", hashed("earlier")))
+    world.failed(AclBootstrap("root", hashed("root-secret")), "conflict")
+    assert not world.machine.acl_enabled
+
+
+def test_policies_of_one_token_are_bounded() -> None:
+    world = World(limits=Limits(policies_for_one_token=2))
+    for name in "abc":
+        world.done(AclPutPolicy(name, "{}"))
+    world.failed(AclPutToken("t", hashed("one"), ("a", "b", "c")))
+    world.done(AclPutToken("t", hashed("one"), ("a", "b")))
+
+
+def test_authorizers_are_kept_for_a_bounded_number_of_tokens(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(authorizers, "_CACHED_TOKENS", 2)
+    bootstrapped(world)
+    for name in "abc":
+        world.done(AclPutToken(name, hashed(name)))
+    first = authorizer(world, "a")
+    assert authorizer(world, "a") is first
+    assert [authorizer(world, name).allows("key", "k", "read") for name in "bc"] == [False, False]
+    again = authorizer(world, "a")
+    assert again is not first, "the oldest made room, and is made anew when asked for"
+    assert not again.allows("key", "k", "read")
+
+
+def test_unused_policies_may_go(world: World) -> None:
+    world.done(AclPutPolicy("p", "{}"))
+    world.done(AclDeletePolicy("p"))
+    world.done(AclDeletePolicy("p"))
+    assert world.content()["policies"] == []
+
+
+# --- what a request asks ----------------------------------------------------------------------------------------------
+
+
+WEB = ServiceDefinition("web1", "web")
+NODE = Permission("node", "n1", "write")
+MANAGE = Permission("acl", "", "write")
+C_TOO = ("c", "read"), ("c", "write")
+
+
+@pytest.mark.parametrize(
+    ("item", "needed"),
+    [
+        (KvPut("a", b""), [Permission("key", "a", "write")]),
+        (KvDelete("a"), [Permission("key", "a", "write")]),
+        (KvDeleteTree("a/"), [Permission("key", "a/", "write", prefix=True)]),
+        (ask.KvGet("a"), [Permission("key", "a", "read")]),
+        (ask.KvList("a"), []),
+        (Register("n1", "1"), [NODE]),
+        (Register("n1", "2", services=(WEB,)), [NODE, Permission("service", "web", "write")]),
+        (Register("n1", "1", services=(WEB,)), [Permission("service", "web", "write")]),
+        (Register("n1", "1", services=(WEB,), skip_node_update=True), [Permission("service", "web", "write")]),
+        (Register("n9", "1", skip_node_update=True), [Permission("node", "n9", "write")]),
+        (Register("n1", "1", later_fields=(LaterFields("node", "", {"zone": "a"}),)), [NODE]),
+        (
+            Register("n1", "1", services=(ServiceDefinition("db1", "mine"),), skip_node_update=True),
+            [Permission("service", "db", "write"), Permission("service", "mine", "write")],
+        ),
+        (Register("n1", "1", checks=(CheckDefinition("new", ""),), skip_node_update=True), [NODE]),
+        (
+            Register("n1", "1", checks=(CheckDefinition("new", "", service_id="db1"),), skip_node_update=True),
+            [Permission("service", "db", "write")],
+        ),
+        (
+            Register(
+                "n1",
+                "1",
+                services=(WEB,),
+                checks=(CheckDefinition("disk", "", service_id="web1"),),
+                skip_node_update=True,
+            ),
+            [NODE, Permission("service", "web", "write")],
+        ),
+        (
+            Register(
+                "n1", "1", services=(WEB,), service_details=(ServiceDetails("web1", "connect-proxy", "shop", "{}"),)
+            ),
+            [Permission("service", "shop", "write"), Permission("service", "web", "write")],
+        ),
+        (Deregister("n1"), [NODE]),
+        (Deregister("n1", service_id="db1"), [Permission("service", "db", "write", node="n1")]),
+        (Deregister("n1", service_id="nope"), [NODE]),
+        (Deregister("n1", check_id="up"), [Permission("service", "db", "write", node="n1")]),
+        (Deregister("n1", check_id="disk"), [NODE._replace(node="n1")]),
+        (CreateSession("s", "n1"), [Permission("session", "n1", "write")]),
+        (DestroySession("s1"), [Permission("session", "n1", "write")]),
+        (DestroySession("nope"), []),
+        (LockAcquire("l", "s"), [Permission("lock", "l", "write")]),
+        (LockRelease("l", 1), [Permission("lock", "l", "write")]),
+        (LockCancel("l", "s"), [Permission("lock", "l", "write")]),
+        (
+            AcquireLocks("s", (WantedLock("l"), WantedLock("m"))),
+            [Permission("lock", "l", "write"), Permission("lock", "m", "write")],
+        ),
+        (ReleaseLocks("s", ("l",)), [Permission("lock", "l", "write")]),
+        (ForceLockRelease("l", "why"), [Permission("operator", "", "write")]),
+        (RegisterClient(), [Permission("anything", "", "write")]),
+        (AclBootstrap("a", b""), []),
+        (AclPutPolicy("a", ""), [MANAGE]),
+        (AclDeletePolicy("a"), [MANAGE]),
+        (AclPutToken("a", b""), [MANAGE]),
+        (AclDeleteToken("a"), [MANAGE]),
+        (ListTokens(), [Permission("acl", "", "read")]),
+        (ListPolicies(), [Permission("acl", "", "read")]),
+        (ResolveToken(), []),
+        (KvChange(Put("a", b"", "s1")), [Permission("key", "a", "write")]),
+        (KvChange(Put("a", b"", "ones")), [Permission("key", "a", "write"), Permission("token", "one", "write")]),
+        (KvChange(Put("a", b"", previous=True)), [Permission("key", "a", "read"), Permission("key", "a", "write")]),
+        (KvChange(DeleteRange("a/", "a0")), [Permission("key", "a/", "write", prefix=True, within=("a/", "a0"))]),
+        (
+            KvChange(Choice((Compare("b", "version", "="),), (Put("a"),), (DeleteRange("c", previous=True),))),
+            [Permission("key", name, access) for name, access in (("a", "write"), ("b", "read"), *C_TOO)],
+        ),
+        (KvChange(ReadRange("a")), [Permission("anything", "", "write"), Permission("key", "a", "read")]),
+        (KvRead(ReadRange("a/b", "a/d")), [Permission("key", "a/", "read", prefix=True, within=("a/b", "a/d"))]),
+        (KvRead(ReadRange("a", "")), [Permission("key", "", "read", prefix=True, within=("a", ""))]),
+        (ListKvEvents("a/", "a0"), [Permission("key", "a/", "read", prefix=True, within=("a/", "a0"))]),
+        (ListKvEvents("a"), [Permission("key", "a", "read")]),
+        (AgentBeat("n1"), [NODE]),
+        (HealthRequest(), [Permission("operator", "", "read")]),
+        (TransferRequest(), [Permission("operator", "", "write")]),
+        (SaveRequest(), [MANAGE]),
+        (ServersRequest(), []),
+    ],
+)
+def test_what_a_request_needs(world: World, item: Command | Query | Body, needed: list[Permission]) -> None:
+    checks = (CheckDefinition("up", "", "passing", "db1"), CheckDefinition("disk", "", "passing"))
+    world.done(Register("n1", "1", services=(ServiceDefinition("db1", "db"),), checks=checks))
+    world.done(CreateSession("s1", "n1", node_checks=()))
+    world.session("ones", owner="one")
+    assert sorted(world.machine.required(item)) == sorted(needed)
+
+
+@pytest.mark.parametrize(
+    ("rules", "allowed"),
+    [
+        ('{"node": {"n1": "write"}}', True),
+        ('{"service": {"db": "write"}}', True),
+        ('{"node": {"n1": "read"}, "service": {"web": "write"}}', False),
+    ],
+)
+def test_whoever_may_remove_a_node_may_remove_what_is_on_it(world: World, rules: str, allowed: bool) -> None:
+    check = CheckDefinition("up", "", "passing", "db1")
+    world.done(Register("n1", "1", services=(ServiceDefinition("db1", "db"),), checks=(check,)))
+    for item in (Deregister("n1", service_id="db1"), Deregister("n1", check_id="up")):
+        assert all(one.granted(only(rules)) for one in world.machine.required(item)) is allowed
+
+
+@pytest.mark.parametrize("item", [SetNodeStatus(1, ()), ExpireSessions(1, ()), ExpireClients(1, ())])
+def test_what_a_leader_proposes_nobody_may_send(world: World, item: Command) -> None:
+    (permission,) = world.machine.required(item)
+    for one in (Authorizer(management=True), Authorizer(enabled=False)):
+        assert not permission.granted(one)
+
+
+@pytest.mark.parametrize(
+    ("item", "rule"),
+    [
+        (Register("n1", "1", services=(ServiceDefinition("w", "WEB"),)), '"service": {"Web": "deny"}'),
+        (Register("N1", "1"), '"node": {"n1": "deny"}'),
+        (Register("n1", "1"), '"node": {"N1": "deny"}'),
+        (CreateSession("s", "N1"), '"session": {"n1": "deny"}'),
+    ],
+    ids=repr,
+)
+def test_another_spelling_is_no_way_round_a_rule(world: World, item: Command, rule: str) -> None:
+    """Whoever asks for the service "web" is told of those called "WEB" too."""
+    anything = '"service_prefix": {"": "write"}, "node_prefix": {"": "write"}, "session_prefix": {"": "write"}'
+    needed = world.machine.required(item)
+    assert all(permission.granted(only(f"{{{anything}}}")) for permission in needed)
+    assert not all(permission.granted(only(f"{{{anything}, {rule}}}")) for permission in needed)
+
+
+def test_keys_and_locks_keep_their_case() -> None:
+    rules = only('{"key_prefix": {"a/": "write"}, "lock": {"l": "write"}}')
+    assert not rules.allows("key", "A/x", "read")
+    assert not rules.allows("lock", "L", "read")
+
+
+# --- what a token sees ------------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def full(world: World) -> World:
+    for node in ("n1", "n2"):
+        services = (ServiceDefinition("web1", "web", ("t",)), ServiceDefinition("db1", "db", ("u",)))
+        checks = (CheckDefinition("up", "", "passing", "db1"), CheckDefinition("disk", "", "passing"))
+        world.done(Register(node, "1", services=services, checks=checks))
+        world.done(CreateSession(f"s-{node}", node, node_checks=()))
+    for key in ("app/a", "app/b", "other"):
+        world.done(KvPut(key, b"x"))
+    for lock in ("l1", "l2"):
+        world.grant(LockAcquire(lock, "s-n1"))
+    world.done(AclPutPolicy("p", "{}"))
+    world.done(AclPutToken("t", hashed("t"), ("p",)))
+    return world
+
+
+QUERIES: list[Query] = [
+    ask.KvGet("app/a"),
+    ask.KvList(""),
+    ask.KvList("", keys_only=True),
+    ask.ListNodes(),
+    ask.NodeCatalog("n1"),
+    ask.ListServices(),
+    ask.ServiceHealth("web"),
+    ask.ListChecks(),
+    ask.ListSessions(),
+    ask.ListSessions(id="s-n1"),
+    ask.ListLocks(),
+    ask.ListLocks("l1"),
+    ask.ListLocks("l1", past=True),
+    ListSessionLocks("s-n1"),
+    GetLockGraph(),
+]
+
+
+@pytest.mark.parametrize("query", QUERIES, ids=repr)
+def test_without_rules_nothing_is_seen(full: World, query: Query) -> None:
+    nothing = full.value(query, Authorizer())
+    for name in ("web", "db", "n1", "n2", "app", "s-n1", "l1", "t"):
+        assert f"'{name}" not in repr(nothing)
+
+
+@pytest.mark.parametrize("query", QUERIES, ids=repr)
+def test_what_is_hidden_looks_like_what_does_not_exist(world: World, full: World, query: Query) -> None:
+    """Also in the mark that says so: it follows from the token's rules, not from the rows."""
+    empty = World()
+    for authorizer in (Authorizer(), only('{"key": {"app/none": "read"}, "node": {"n9": "read"}}')):
+        there, absent = full.ask(query, authorizer), empty.ask(query, authorizer)
+        assert (there.value, there.filtered) == (absent.value, absent.filtered)
+
+
+@pytest.mark.parametrize(
+    ("query", "rules", "seen", "hidden"),
+    [
+        (ask.KvList(""), READ_APP, ["app/a", "app/b"], ["other"]),
+        (ask.KvList("", separator="/"), READ_APP, ["app/"], ["other"]),
+        (ask.ListNodes(), '{"node": {"n1": "read"}}', ["n1"], ["n2"]),
+        (ask.ServiceHealth("web"), '{"node": {"n1": "read"}, "service": {"web": "read"}}', ["n1", "web1"], ["n2"]),
+        (
+            ask.NodeCatalog("n1"),
+            '{"node": {"n1": "read"}, "service": {"web": "read"}}',
+            ["web1", "disk"],
+            ["db1", "up"],
+        ),
+        (ask.ListServices(), '{"service": {"web": "read"}}', ["web", "t"], ["db", "u"]),
+        (ask.ListChecks(), '{"node_prefix": {"": "read"}}', ["disk"], ["up"]),
+        (ask.ListSessions(), '{"session": {"n2": "read"}}', ["s-n2"], ["s-n1"]),
+        (ask.ListLocks(), '{"lock": {"l2": "read"}}', ["l2"], ["l1"]),
+        (ListSessionLocks("s-n1"), '{"lock": {"l2": "read"}}', ["l2"], ["l1"]),
+    ],
+    ids=repr,
+)
+def test_lists_show_what_the_rules_allow(
+    full: World, query: Query, rules: str, seen: list[str], hidden: list[str]
+) -> None:
+    answer = full.ask(query, only(rules))
+    assert answer.filtered
+    for name in seen:
+        assert repr(name) in repr(answer.value)
+    for name in hidden:
+        assert repr(name) not in repr(answer.value)

@@ -1,0 +1,422 @@
+"""What feature level 2 adds to tokens and policies: roles, identities, expiry, a default, a second bootstrap."""
+
+from hashlib import sha256
+
+import msgspec
+import pytest
+
+from coordd.access.authorizer import Access, Authorizer
+from coordd.access.builtin import GLOBAL_MANAGEMENT
+from coordd.errors import DeniedError
+from coordd.messages import acl, levels
+from coordd.messages.acl import Grants, NodeIdentity, ServiceIdentity, TemplatedPolicy
+from coordd.messages.acl_query import ListBindingRules, ListRoles, Roles
+from coordd.messages.archive import ArchiveInfo, BeginRestore, FinishRestore, RestoreRows
+from coordd.messages.command import (
+    AclBootstrap,
+    AclDeletePolicy,
+    AclDeleteToken,
+    AclPutPolicy,
+    AclPutToken,
+    Command,
+    CreateSession,
+    DestroySession,
+    KvPut,
+    LockAcquire,
+    RaiseFeatureLevel,
+    Step,
+    Transaction,
+    UpdateCoordinates,
+)
+from coordd.messages.coordinate import ORIGIN
+from coordd.messages.keyspace import KvChange, Put
+from coordd.messages.query import ListPolicies, ListTokens, Policies, Tokens
+from coordd.state.access.permissions import Permission
+from coordd.state.access.schema import TokenDetailsRow, TokenRow
+from coordd.state.limits import Limits
+from tests.unit.state.world import World
+
+NOTHING = Grants()
+
+
+def hashed(secret: str) -> bytes:
+    return sha256(secret.encode()).digest()
+
+
+def of(world: World, secret: str = "t") -> Authorizer:
+    found = world.machine.authorizer(secret)
+    assert found is not None
+    return found[1]
+
+
+def token(world: World, grants: Grants = NOTHING, *, secret: str = "t", **given: object) -> None:
+    world.done(acl.AclSetToken(secret, hashed(secret), grants=grants, **given))  # type: ignore[arg-type]
+
+
+@pytest.fixture
+def started(world: World) -> World:
+    world.done(RaiseFeatureLevel(world.term, levels.SUPPORTED))
+    world.done(acl.AclStart("root", hashed("root"), "Bootstrap Token"))
+    return world
+
+
+def test_a_role_gives_its_policies_identities_and_management(started: World) -> None:
+    started.done(acl.AclSetPolicy("p", "keys", '{"key_prefix": {"app/": "write"}}'))
+    started.done(acl.AclSetRole("r", "team", grants=Grants(("keys",), (ServiceIdentity("web"),))))
+    token(started, roles=("r",))
+    assert of(started).allows("key", "app/x", "write")
+    assert of(started).allows("service", "web", "write")
+    started.done(acl.AclSetRole("r", "team", grants=Grants((GLOBAL_MANAGEMENT,))))
+    assert of(started).unrestricted
+    started.done(acl.AclRemoveRole("r"))
+    assert not of(started).allows("key", "app/x", "read")
+    assert started.value(ListRoles()) == Roles(())
+
+
+@pytest.mark.parametrize(
+    ("grants", "allowed", "denied"),
+    [
+        (
+            Grants(services=(ServiceIdentity("web"),)),
+            [("service", "web", "write"), ("service", "web-sidecar-proxy", "write"), ("service", "db", "read")],
+            [("service", "db", "write"), ("node", "n1", "write"), ("key", "a", "read")],
+        ),
+        (
+            Grants(nodes=(NodeIdentity("n1", "dc1"),)),
+            [("node", "n1", "write"), ("service", "db", "read")],
+            [("node", "n2", "read"), ("service", "db", "write")],
+        ),
+        (
+            Grants(services=(ServiceIdentity("web", ("dc9",), here=False),), nodes=(NodeIdentity("n", "dc9", False),)),
+            [],
+            [("service", "web", "read"), ("node", "n", "read")],
+        ),
+        (
+            Grants(("builtin/global-read-only",)),
+            [("key", "a", "read"), ("acl", "", "read"), ("operator", "", "read")],
+            [("key", "a", "write"), ("acl", "", "write")],
+        ),
+        (
+            Grants(templates=(TemplatedPolicy("builtin/node", "n1"), TemplatedPolicy("builtin/dns"))),
+            [("node", "n1", "write"), ("node", "n2", "read"), ("query", "q", "read")],
+            [("node", "n2", "write"), ("service", "web", "write")],
+        ),
+    ],
+)
+def test_identities_and_built_in_policies(
+    started: World, grants: Grants, allowed: list[tuple[str, str, Access]], denied: list[tuple[str, str, Access]]
+) -> None:
+    token(started, grants)
+    assert [one for one in allowed if not of(started).allows(*one)] == []
+    assert [one for one in denied if of(started).allows(*one)] == []
+
+
+def test_tokens_expire_by_the_leaders_command_of_this_term_and_this_creation(started: World) -> None:
+    token(started, secret="short", expires=50)
+    token(started, secret="long", expires=60)
+    token(started, secret="endless")
+    due = started.machine.token_expiry(9)
+    assert [(time, accessor) for time, accessor, _ in due] == [(50, "short"), (60, "long")]
+    (_, accessor, create_index), *_ = due
+    started.refused(acl.AclExpireTokens(started.term - 1, ((accessor, create_index),)))
+    started.done(acl.AclExpireTokens(started.term, ((accessor, create_index - 1),)))
+    assert started.machine.authorizer("short") is not None
+    started.done(acl.AclExpireTokens(started.term, ((accessor, create_index),)))
+    assert started.machine.authorizer("short") is None
+    assert started.machine.authorizer("long") is not None
+
+
+def test_a_second_bootstrap_needs_the_index_of_the_first(started: World) -> None:
+    index = started.index
+    again = acl.AclStart("root2", hashed("root2"))
+    assert f"(reset index: {index})" in started.failed(again, "denied")
+    started.failed(AclBootstrap("root2", hashed("root2")), "denied")
+    started.done(acl.AclStart("root2", hashed("root2"), reset=index))
+    assert of(started, "root").unrestricted
+    assert of(started, "root2").unrestricted
+    started.failed(acl.AclStart("root3", hashed("root3"), reset=index), "denied")
+
+
+def test_enabled_without_a_token_the_default_holds_and_bootstrap_is_still_possible(world: World) -> None:
+    assert of(world, "").unrestricted
+    world.done(acl.AclConfigure("allow"))
+    assert of(world, "").allows("key", "a", "write")
+    assert not of(world, "").allows("acl", "", "read")
+    assert world.machine.authorizer("unknown") is None
+    world.done(acl.AclConfigure("deny"))
+    assert not of(world, "").allows("key", "a", "read")
+    world.failed(acl.AclSetToken("t", hashed("t"), management=True), "denied")
+    world.done(AclBootstrap("root", hashed("root")))
+    assert of(world, "root").unrestricted
+
+
+def test_a_renamed_policy_keeps_its_links_and_a_removed_one_loses_them(started: World) -> None:
+    started.done(acl.AclSetPolicy("p", "old", '{"key": {"a": "read"}}'))
+    started.done(acl.AclSetRole("r", "team", grants=Grants(("old",))))
+    token(started, Grants(("old",)))
+    token(started, secret="by-role", roles=("r",))
+    started.done(acl.AclSetPolicy("p", "new", '{"key": {"a": "read"}}'))
+    assert of(started).allows("key", "a", "read")
+    assert of(started, "by-role").allows("key", "a", "read")
+    started.failed(AclDeletePolicy("new"), "conflict")
+    started.done(acl.AclRemovePolicy("p"))
+    assert not of(started).allows("key", "a", "read")
+    assert not of(started, "by-role").allows("key", "a", "read")
+
+
+def test_a_policy_for_other_datacenters_rules_nothing_here(started: World) -> None:
+    started.done(acl.AclSetPolicy("p", "far", '{"key": {"a": "read"}}', datacenters=("dc9",), here=False))
+    token(started, Grants(("far",)))
+    assert not of(started).allows("key", "a", "read")
+
+
+def test_a_removed_auth_method_takes_its_rules_and_tokens_along(started: World) -> None:
+    started.done(acl.AclSetMethod("sso", "jwt"))
+    started.done(acl.AclSetBindingRule("b", "sso", "role", "team"))
+    token(started, method="sso")
+    token(started, secret="other")
+    started.done(acl.AclRemoveMethod("sso"))
+    assert started.machine.authorizer("t") is None
+    assert started.machine.authorizer("other") is not None
+    assert "BindingRules(rules=())" in repr(started.value(ListBindingRules()))
+
+
+def test_an_auth_method_does_not_take_the_last_management_token_along(started: World) -> None:
+    started.done(acl.AclSetMethod("sso", "jwt"))
+    token(started, Grants((GLOBAL_MANAGEMENT,)), method="sso")
+    started.done(AclDeleteToken("root"))
+    assert "last management token" in started.failed(acl.AclRemoveMethod("sso"), "conflict")
+    assert of(started).unrestricted
+    token(started, Grants((GLOBAL_MANAGEMENT,)), secret="other")
+    started.done(acl.AclRemoveMethod("sso"))
+    assert started.machine.authorizer("t") is None
+
+
+def test_policies_of_level_1_have_an_id_and_go_on_meaning_the_same(started: World) -> None:
+    """Reading `operator` included the lists of tokens and policies; writing it must not make tokens any more."""
+    started.done(AclPutPolicy("ops", '{"operator": "write"}'))
+    started.done(AclPutPolicy("blind", '{"operator": "write", "acl": "deny"}'))
+    started.done(acl.AclSetPolicy("p", "consul", '{"operator": "write"}'))
+    for name, reads in (("ops", True), ("blind", False), ("consul", False)):
+        started.done(AclPutToken(name, hashed(name), (name,)))
+        assert of(started, name).allows("operator", "", "write")
+        assert of(started, name).allows("acl", "", "read") == reads
+        assert not of(started, name).allows("acl", "", "write")
+    shown = started.get(Policies, ListPolicies("ops"))
+    started.done(acl.AclSetPolicy(shown.policies[0].id, "operators", "{}"))
+    assert not of(started, "ops").allows("operator", "", "read")
+
+
+def test_a_change_by_the_first_command_keeps_what_level_2_knows(started: World) -> None:
+    token(started, Grants(services=(ServiceIdentity("web"),)), expires=70, local=True)
+    started.done(AclPutToken("t", b"", (), "renamed"))
+    shown = started.get(Tokens, ListTokens("t"))
+    details = shown.tokens[0].details
+    assert (shown.tokens[0].description, details.expires, details.local) == ("renamed", 70, True)
+    assert of(started).allows("service", "web", "write")
+
+
+@pytest.mark.parametrize(
+    ("command", "text"),
+    [
+        (AclPutPolicy(GLOBAL_MANAGEMENT, "{}"), "is built in"),
+        (acl.AclSetPolicy("p", GLOBAL_MANAGEMENT, "{}"), "is built in"),
+        (acl.AclSetPolicy("p", "new", "{}", datacenters=("dc",) * 65), "at most 64 datacenters"),
+        (acl.AclSetToken("t", hashed("t"), roles=("nobody",)), "no role 'nobody'"),
+        (acl.AclSetToken("t", hashed("t"), expires=-1), "expiration time is out of range"),
+        (acl.AclSetToken("t", hashed("t"), expires=1 << 63), "expiration time is out of range"),
+        (
+            acl.AclSetRole("r", "team", grants=Grants(templates=(TemplatedPolicy("nope"),))),
+            "no templated policy 'nope'",
+        ),
+        (acl.AclSetRole("r", "team", grants=Grants(templates=(TemplatedPolicy("builtin/node"),))), "missing name of a"),
+        (acl.AclSetMethod("sso", "jwt", max_ttl_ms=-1), "longest life of a token is out of range"),
+        (acl.AclSetMethod("sso", "jwt", config="[]"), "is a JSON object"),
+        (acl.AclSetBindingRule("b", "sso", "role", "team"), "no auth method 'sso'"),
+    ],
+    ids=repr,
+)
+def test_what_is_refused(started: World, command: Command, text: str) -> None:
+    assert text in started.failed(command)
+
+
+def test_what_one_command_names_is_bounded() -> None:
+    world = World(limits=Limits(policies_for_one_token=1, rows_for_one_command=1))
+    world.done(RaiseFeatureLevel(world.term, levels.SUPPORTED))
+    for role in ("r1", "r2"):
+        world.done(acl.AclSetRole(role, role))
+    assert "at most 1 roles" in world.failed(acl.AclSetToken("t", hashed("t"), roles=("r1", "r2")))
+    both = Grants(services=(ServiceIdentity("web"),), nodes=(NodeIdentity("n1", "dc1"),))
+    assert "at most 1 identities" in world.failed(acl.AclSetToken("t", hashed("t"), grants=both))
+    assert "too many tokens" in world.failed(acl.AclExpireTokens(world.term, (("t1", 1), ("t2", 1))))
+    world.done(acl.AclSetToken("t", hashed("t"), grants=Grants(services=both.services), roles=("r1",)))
+
+
+def test_a_policy_that_a_role_uses_is_not_deleted_by_its_name(started: World) -> None:
+    for name in ("used", "free"):
+        started.done(acl.AclSetPolicy(f"id-{name}", name, "{}"))
+    started.done(acl.AclSetRole("r", "team", grants=Grants(("used",))))
+    started.done(AclDeletePolicy("free"))
+    assert "role team uses policy 'used'" in started.failed(AclDeletePolicy("used"), "conflict")
+
+
+def test_a_removed_policy_leaves_other_policies_and_roles_as_they_are(started: World) -> None:
+    for name in ("a", "b"):
+        started.done(acl.AclSetPolicy(f"id-{name}", name, f'{{"key": {{"{name}": "read"}}}}'))
+        started.done(acl.AclSetRole(f"r-{name}", name, grants=Grants((name,))))
+        token(started, secret=name, roles=(f"r-{name}",))
+    started.done(acl.AclRemovePolicy("id-b"))
+    assert of(started, "a").allows("key", "a", "read")
+    assert not of(started, "b").allows("key", "b", "read")
+
+
+@pytest.mark.parametrize(
+    "command", [acl.AclRemoveRole("x"), acl.AclRemoveMethod("x"), acl.AclRemoveBindingRule("x")], ids=repr
+)
+def test_removing_what_is_not_there_wakes_nobody(started: World, command: Command) -> None:
+    started.done(command)
+    assert started.machine.changes == set()
+
+
+def test_a_removed_binding_rule_is_gone(started: World) -> None:
+    started.done(acl.AclSetMethod("sso", "jwt"))
+    for rule in ("b1", "b2"):
+        started.done(acl.AclSetBindingRule(rule, "sso", "role", "team"))
+    started.done(acl.AclRemoveBindingRule("b1"))
+    assert started.machine.changes == {("acl",)}
+    shown = repr(started.value(ListBindingRules()))
+    assert "'b2'" in shown
+    assert "'b1'" not in shown
+
+
+def test_a_token_made_by_a_login_may_delete_itself_and_no_other_may(started: World) -> None:
+    started.done(acl.AclSetMethod("sso", "jwt"))
+    token(started, secret="person", method="sso")
+    token(started, secret="program")
+    (logout,) = started.machine.required(AclDeleteToken("person"))
+    logout.demand(of(started, "person"))
+    with pytest.raises(DeniedError, match="'program'"):
+        logout.demand(of(started, "program"))
+    assert started.machine.required(AclDeleteToken("program")) == (Permission("acl", "", "write"),)
+
+
+def test_a_role_that_a_restored_archive_lacks_gives_nothing(started: World) -> None:
+    """Archives come from outside, and no restore looks into the lists of their rows."""
+    row = TokenRow("t", hashed("t").hex(), "", "[]", 0, 1, 1)
+    details = TokenDetailsRow("t", "[]", "[]", "[]", '["lost"]', 0, 0, 0, "", "", "")
+    started.done(BeginRestore("r", ArchiveInfo(1, 1, 0, 1, access_control=True)))
+    started.done(RestoreRows("r", 0, msgspec.msgpack.encode((("tokens", (row,)), ("token_details", (details,))))))
+    started.done(FinishRestore("r", 1))
+    assert not of(started).allows("key", "a", "read")
+
+
+def test_rules_changed_by_the_first_command_are_not_shown_as_they_were_written_before(started: World) -> None:
+    started.done(acl.AclSetPolicy("p", "keys", "{}", text="# nothing yet"))
+    started.done(AclPutPolicy("keys", '{"key": {"a": "read"}}'))
+    shown = repr(started.value(ListPolicies("keys")))
+    assert "# nothing yet" not in shown
+    assert "id='p'" in shown
+
+
+@pytest.mark.parametrize(
+    ("command", "needed"),
+    [
+        (UpdateCoordinates((("b", ORIGIN), ("a", ORIGIN), ("b", ORIGIN))), [("node", "a"), ("node", "b")]),
+        (Transaction((Step(change=KvPut("k", b"")),)), [("key", "k")]),
+        (Transaction((Step(),)), [("anything", "")]),
+        (acl.AclConfigure("allow"), [("acl", "")]),
+    ],
+    ids=repr,
+)
+def test_what_a_command_needs(started: World, command: Command, needed: list[tuple[str, str]]) -> None:
+    assert started.machine.required(command) == tuple(Permission(kind, name, "write") for kind, name in needed)
+
+
+def test_a_session_from_before_access_control_is_for_whoever_may_write_what_it_holds(world: World) -> None:
+    """Also to lock in its name, or to put keys on it."""
+    for command in (
+        RaiseFeatureLevel(world.term, levels.SUPPORTED),
+        CreateSession("s", "", ttl_ms=60_000, node_checks=()),
+        KvPut("app/a", b"", acquire="s"),
+        LockAcquire("job", "s", 0),
+    ):
+        world.run(command)
+    assert [one.resource for one in world.machine.required(DestroySession("s"))] == ["session"], "while it is off"
+    world.done(acl.AclStart("root", bytes(32)))
+    held = {("key", "app/a"), ("lock", "job")}
+    put = KvChange(Put("other", b"", "s"))
+    for command, more in (
+        (DestroySession("s"), ("session", "")),
+        (LockAcquire("another", "s", 0), ("lock", "another")),
+        (put, ("key", "other")),
+    ):
+        assert {one[:2] for one in world.machine.required(command)} == held | {more}
+
+
+def test_anybody_may_enable_access_control_while_it_is_off(world: World) -> None:
+    assert world.machine.required(acl.AclConfigure("deny")) == ()
+
+
+@pytest.mark.parametrize(("level", "given", "renamed"), [(2, ("a", "b"), ("a", "c")), (3, ("b", "a"), ("c", "a"))])
+def test_policies_of_a_token_keep_their_order_from_level_3_on(
+    level: int, given: tuple[str, ...], renamed: tuple[str, ...]
+) -> None:
+    world = World()
+    world.done(RaiseFeatureLevel(world.term, level))
+    world.done(acl.AclStart("root", b"\1" * 32))
+    for name in given:
+        world.done(acl.AclSetPolicy(f"id-{name}", name, "{}"))
+    world.done(acl.AclSetToken("t", b"\2" * 32, grants=acl.Grants(("b", "a", "b"))))
+    world.done(acl.AclSetRole("r", "r", grants=acl.Grants(("b", "a"))))
+
+    def shown() -> tuple[object, object]:
+        (token,) = world.value(ListTokens("t")).tokens
+        (role,) = world.value(ListRoles("r")).roles
+        return token.policies, role.grants.policies
+
+    assert shown() == (given, given)
+    world.done(acl.AclSetPolicy("id-b", "c", "{}"))
+    assert shown() == (renamed, renamed)
+
+
+def test_a_token_and_a_policy_are_changed_only_as_they_were_read(started: World) -> None:
+    """From level 7 on, and then a token may get another secret."""
+    made = started.done(acl.AclSetToken("t", b"\x08" * 32, "one", sealed="s", key="k", cas=0)).index
+    started.refused(acl.AclSetToken("t", b"", "two", cas=0))
+    changed = started.done(acl.AclSetToken("t", b"", "two", cas=made)).index
+    started.refused(acl.AclSetToken("t", b"", "three", cas=made))
+    (details,) = (row for row in started.content()["token_details"] if row[0] == "t")
+    assert details[-3:-1] == ("s", "k")
+    started.done(acl.AclSetToken("t", b"\x09" * 32, "two", cas=changed))
+    assert started.machine.authorizer("t") is None
+    (token,) = (row for row in started.content()["tokens"] if row[0] == "t")
+    assert token[1] == (b"\x09" * 32).hex()
+    (details,) = (row for row in started.content()["token_details"] if row[0] == "t")
+    assert details[-3:-1] == ("", ""), "what was sealed is the old secret"
+
+    policy = started.done(acl.AclSetPolicy("p", "p", "{}", cas=0)).index
+    started.refused(acl.AclSetPolicy("p", "p", "{}", cas=0))
+    started.done(acl.AclSetPolicy("p", "renamed", "{}", cas=policy))
+
+
+def test_disabled_everything_is_allowed_until_it_is_enabled_again(started: World) -> None:
+    token(started, Grants())
+    assert not of(started).allows("key", "a", "read")
+    started.done(acl.AclConfigure(disabled=True))
+    assert of(started).allows("acl", "", "write")
+    assert of(started, "never heard of").unrestricted
+    started.done(acl.AclConfigure())
+    assert not of(started).allows("key", "a", "read")
+    assert started.machine.authorizer("never heard of") is None
+    started.failed(acl.AclStart("again", hashed("again")), "denied")
+
+
+def test_policies_name_ranges_of_keys_from_level_5_on(world: World) -> None:
+    policy = acl.AclSetPolicy("p", "etcd-web", '{"key_range": {"app/\\u0000app0": "read"}}')
+    world.done(RaiseFeatureLevel(world.term, 4))
+    assert "unknown part 'key_range'" in world.failed(policy, "invalid")
+    world.done(RaiseFeatureLevel(world.term, 5))
+    world.done(policy)
+    world.done(AclBootstrap("root", hashed("root")))
+    token(world, Grants(("etcd-web",)))
+    assert of(world).allows("key", "app/a", "read")

@@ -1,0 +1,220 @@
+"""Join tokens: what one may do, and what whoever stole one can't."""
+
+from hashlib import sha256
+
+import msgspec
+import pytest
+
+from coordd.access.builtin import AGENT, ANONYMOUS_ID, JOIN, JOIN_ONCE
+from coordd.access.host_proofs import FIELD, mark_of
+from coordd.messages import levels
+from coordd.messages.acl import AclEnrol, AclSetToken, AclStart, Grants, NodeIdentity
+from coordd.messages.command import (
+    AclBootstrap,
+    AclDeleteToken,
+    AgentRun,
+    Deregister,
+    LaterFields,
+    NodeStatus,
+    RaiseFeatureLevel,
+    Register,
+    SetNodeStatus,
+)
+from coordd.state.access import enrolment
+from coordd.state.access.authorizers import grants_of
+from coordd.state.access.schema import TokenDetailsRow
+from tests.unit.state.world import World
+
+
+def hashed(secret: str) -> bytes:
+    return sha256(secret.encode()).digest()
+
+
+def enrol(node: str, by: str, *, accessor: str = "") -> AclEnrol:
+    return AclEnrol(accessor or f"agent-{node}", hashed(node), node, "dc1", by=by)
+
+
+@pytest.fixture
+def started(world: World) -> World:
+    world.done(RaiseFeatureLevel(world.term, levels.SUPPORTED))
+    world.done(AclStart("root", hashed("root"), "Bootstrap Token"))
+    world.done(AclSetToken("once", hashed("once"), method=JOIN_ONCE))
+    world.done(AclSetToken("many", hashed("many"), method=JOIN))
+    world.done(AclSetToken("plain", hashed("plain")))
+    return world
+
+
+def test_the_new_token_is_for_its_node_alone(started: World) -> None:
+    started.done(enrol("h1", "once"))
+    found = started.machine.authorizer("h1")
+    assert found is not None
+    _, rights = found
+    assert rights.allows("node", "h1", "write")
+    assert not rights.allows("node", "h2", "write")
+    assert not rights.allows("key", "a", "read")
+    assert not rights.allows("acl", "", "read")
+    assert started.machine.authorizer("once") is None, "it worked once"
+
+
+def test_one_join_token_makes_one_or_many(started: World) -> None:
+    started.done(enrol("h1", "once"))
+    started.failed(enrol("h2", "once"), "denied")
+    started.done(enrol("h2", "many"))
+    started.done(enrol("h3", "many"))
+    started.done(enrol("h3", "many"))  # an answer was lost
+
+
+@pytest.mark.parametrize("by", ["", "plain", "root", "missing"])
+def test_no_other_token_enrols(started: World, by: str) -> None:
+    started.failed(enrol("h1", by), "denied")
+
+
+def test_what_strangers_are_sure_to_be_refused_is_known_without_the_log(started: World) -> None:
+    """They may send these commands, and would fill it."""
+    hopeless = (enrol("h1", "plain"), AclStart("new", hashed("new")), AclBootstrap("new", hashed("new")))
+    for command in hopeless:
+        told = started.machine.refusal(command)
+        assert told is not None
+        assert (told.code, told.text) == ("denied", started.failed(command, "denied"))
+    assert started.machine.refusal(enrol("h1", "many")) is None
+    assert started.machine.refusal(Register("h1", "10.0.0.1")) is None
+
+
+def test_the_first_management_token_is_not_refused_beforehand(world: World) -> None:
+    assert world.machine.refusal(AclBootstrap("root", hashed("root"))) is None
+
+
+def test_a_name_that_is_taken_stays_its_owners(started: World) -> None:
+    started.done(enrol("h1", "many"))
+    started.failed(AclEnrol("x", hashed("x"), "H1", "dc1", by="many"), "conflict")
+    started.done(AclDeleteToken("agent-h1"))
+    started.done(enrol("h1", "many"))
+    started.done(Register("h9", "10.0.0.9"))
+    started.failed(enrol("h9", "many"), "conflict")
+
+
+def test_a_name_that_a_dead_node_or_a_token_has_is_taken(started: World) -> None:
+    started.node("h1")
+    started.done(SetNodeStatus(started.term, (NodeStatus("h1", "critical"),)))
+    assert "deregister it first" in started.failed(enrol("H1", "many"), "conflict")
+    started.done(Deregister("h1"))
+    started.done(enrol("H1", "many"))
+    started.done(AclSetToken("by-hand", hashed("by-hand"), grants=Grants(nodes=(NodeIdentity("h2", "dc1"),))))
+    assert "by-hand" in started.failed(enrol("H2", "many"), "conflict")
+
+
+RUN, PROOF = "5f0c" * 4, "a proof of the host"
+
+
+def known(world: World, *, dead: bool) -> None:
+    """The node h1, whose agent has a token of its own and runs on a host with a proof."""
+    world.done(enrol("h1", "many"))
+    marks = LaterFields("node", "", {FIELD: f"other {mark_of(PROOF)}"})
+    world.done(Register("h1", "10.0.0.1", "id", run=AgentRun(RUN), later_fields=(marks,)))
+    world.done(SetNodeStatus(world.term, (NodeStatus("h1", "critical" if dead else "passing"),)))
+
+
+@pytest.mark.parametrize(
+    ("dead", "proofs", "admitted"),
+    [
+        (True, (PROOF,), True),
+        (True, ("x", PROOF), True),
+        (True, (), False),
+        (True, ("x", mark_of(PROOF)), False),
+        (False, (PROOF,), False),
+        (False, ("x",), False),
+        (False, (RUN,), True),
+    ],
+)
+def test_the_host_of_a_dead_agent_and_the_agent_itself_get_the_name_back(
+    started: World, dead: bool, proofs: tuple[str, ...], admitted: bool
+) -> None:
+    """Its data folder was lost, or it was registered before there was access control."""
+    known(started, dead=dead)
+    command = AclEnrol("new", hashed("new"), "H1", "dc1", by="many", proofs=proofs)
+    if admitted:
+        started.done(command)
+        assert started.machine.authorizer("agent-h1") is None, "its former token is deleted"
+        assert started.machine.authorizer("new") is not None
+    else:
+        told = started.failed(command, "conflict")
+        remedy = "`coordctl acl token delete agent-h1` and `coordctl nodes deregister H1`"
+        assert (remedy in told) == (PROOF not in proofs)
+        assert ("lives" in told) == (not dead)
+
+
+def test_who_gets_no_new_token_keeps_the_former_one(started: World) -> None:
+    known(started, dead=True)
+    started.failed(AclEnrol("new", hashed("root"), "h1", "dc1", by="many", proofs=(PROOF,)), "conflict")
+    assert started.machine.authorizer("h1") is not None
+
+
+def test_proofs_are_bounded_and_count_from_feature_level_9_on(world: World) -> None:
+    world.done(RaiseFeatureLevel(world.term, 8))
+    world.done(AclStart("root", hashed("root"), "Bootstrap Token"))
+    world.done(AclSetToken("many", hashed("many"), method=JOIN))
+    known(world, dead=True)
+    command = AclEnrol("new", hashed("new"), "h1", "dc1", by="many", proofs=(PROOF,))
+    assert "delete it if that agent is no more" in world.failed(command, "conflict")
+    world.done(RaiseFeatureLevel(world.term, 9))
+    world.failed(msgspec.structs.replace(command, proofs=(PROOF,) * 21), "invalid")
+    world.done(command)
+
+
+def test_up_to_feature_level_3_the_name_of_a_dead_node_is_free(world: World) -> None:
+    world.done(RaiseFeatureLevel(world.term, 3))
+    world.done(AclStart("root", hashed("root"), "Bootstrap Token"))
+    world.done(AclSetToken("many", hashed("many"), method=JOIN))
+    world.node("h1")
+    assert "and lives" in world.failed(enrol("h1", "many"), "conflict")
+    world.done(SetNodeStatus(world.term, (NodeStatus("h1", "critical"),)))
+    world.done(enrol("h1", "many"))
+
+
+def test_an_accessor_that_a_deleted_token_has_left_sessions_is_taken(started: World) -> None:
+    started.session("s1", owner="deleted")
+    for accessor in ("deleted", ANONYMOUS_ID):
+        started.failed(enrol("h1", "many", accessor=accessor), "conflict")
+
+
+def test_a_join_token_changes_no_token_that_exists(started: World) -> None:
+    started.failed(enrol("h1", "many", accessor="root"), "conflict")
+    started.failed(AclEnrol("root", b"", "h1", "dc1", by="many"), "invalid")
+    started.failed(AclEnrol("new", hashed("root"), "h1", "dc1", by="many"), "conflict")
+    found = started.machine.authorizer("root")
+    assert found is not None
+    assert found[1].unrestricted
+
+
+def test_it_allows_nothing_else(started: World) -> None:
+    found = started.machine.authorizer("many")
+    assert found is not None
+    assert not any(found[1].allows(kind, "a", "read") for kind in ("key", "node", "service", "session", "acl"))
+    assert AGENT not in (JOIN, JOIN_ONCE)
+
+
+def test_the_tokens_of_other_agents_are_not_read(started: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    """There may be thousands, and every server waits for each new one."""
+    read: list[str] = []
+
+    def grants(policies: str, row: TokenDetailsRow) -> Grants:
+        read.append(row.accessor)
+        return grants_of(policies, row)
+
+    monkeypatch.setattr(enrolment, "grants_of", grants)
+    for number in range(5):
+        started.done(enrol(f"h{number}", "many"))
+    started.failed(AclEnrol("x", hashed("x"), "H3", "dc1", by="many"), "conflict")
+    assert read == ["agent-h3"]
+
+
+def test_a_node_may_have_the_name_of_a_datacenter(started: World) -> None:
+    started.done(enrol("h1", "many"))
+    started.done(enrol("dc1", "many"))
+    started.failed(AclEnrol("x", hashed("x"), "DC1", "dc1", by="many"), "conflict")
+
+
+def test_an_accessor_is_free_for_a_login_while_no_token_has_it(world: World) -> None:
+    assert world.machine.accessor_is_free("new")
+    world.done(AclSetToken("new", b"n" * 32))
+    assert not world.machine.accessor_is_free("new")

@@ -1,0 +1,76 @@
+"""What the state decides about lent and expired tokens, and about repeated writes."""
+
+from hashlib import sha256
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from coordd.messages.acl import AclSetToken, Grants
+from coordd.messages.command import AclBootstrap, AclPutPolicy, Done, RaiseFeatureLevel, RegisterClient
+from coordd.messages.prepared_query import PreparedQuery, PutPreparedQuery
+from coordd.messages.query import ServiceHealth
+from coordd.state.access.permissions import ACL_WRITE
+from tests.unit.state.world import World
+
+SECRET_HASH = sha256(b"lent").digest()
+RULES = '{"service": {"web": "read"}}'
+EXPIRES = 5_000_000_000
+QUERY = PreparedQuery("web", "q", datacenters=("dc2",), token="lent")
+EXTENDED: tuple[dict[str, Any], ...] = (
+    {"datacenters": ("dc2", "dc3")},
+    {"nearest_datacenters": 1},
+    {"nearest_datacenters": -1},
+)
+
+
+def lend(world: World, level: int) -> None:
+    world.done(RaiseFeatureLevel(world.term, level))
+    world.done(AclBootstrap("root", bytes(32)))
+    world.done(AclPutPolicy("web", RULES))
+    world.done(AclSetToken("lent", SECRET_HASH, grants=Grants(("web",)), expires=EXPIRES))
+    world.done(PutPreparedQuery("id", QUERY, secret_hash=SECRET_HASH))
+
+
+def edit(**fields: Any) -> PutPreparedQuery:
+    return PutPreparedQuery("id", replace(QUERY, **fields), create=False, owner="editor")
+
+
+@pytest.mark.parametrize("fields", EXTENDED, ids=str)
+def test_editor_needs_the_secret_to_extend_failover(world: World, fields: dict[str, Any]) -> None:
+    lend(world, 11)
+    assert "by that token's secret alone" in world.failed(edit(**fields), "denied")
+    world.done(replace(edit(**fields), secret_hash=SECRET_HASH))
+    world.done(edit(datacenters=()))
+
+
+@pytest.mark.parametrize("fields", EXTENDED, ids=str)
+def test_below_level_11_the_leader_denies_extending_failover(world: World, fields: dict[str, Any]) -> None:
+    lend(world, 10)
+    assert ACL_WRITE.permission in world.machine.required(edit(**fields))
+    assert ACL_WRITE.permission not in world.machine.required(edit(ttl="1s"))
+    world.done(edit(**fields))  # an entry of an earlier version keeps its effect
+
+
+def test_token_counts_as_deleted_from_its_expiry_on(world: World) -> None:
+    lend(world, 11)
+    machine, asked = world.machine, ServiceHealth("web", prepared="id")
+    assert not machine.has_expired("lent", EXPIRES - 1)
+    assert machine.failing_over(asked, "dc2", EXPIRES - 1) == QUERY
+    assert machine.has_expired("lent", EXPIRES)
+    assert machine.failing_over(asked, "dc2", EXPIRES) is None
+    assert machine.has_token_expiring(0, EXPIRES)
+    assert not machine.has_token_expiring(EXPIRES, 1 << 64)
+
+
+def test_rules_of_a_token_are_found_by_its_accessor(world: World) -> None:
+    lend(world, 11)
+    assert world.machine.rules_of("lent").rules == (RULES,)
+    assert world.machine.rules_of("").rules == ()
+
+
+def test_result_of_a_write_is_kept_by_client_and_number(world: World) -> None:
+    world.done(RegisterClient("agent", 7))
+    world.run(AclBootstrap("root", bytes(32)), 7, 1)
+    clients = world.machine.clients
+    assert [clients.result_of(*write) for write in ((7, 1), (7, 2), (8, 1))] == [Done(2), None, None]

@@ -1,0 +1,110 @@
+"""Rows of an archive that can't be read as what they are, and all those that the state itself writes, which can."""
+
+from typing import Any
+
+import pytest
+
+from coordd.errors import InvalidError
+from coordd.messages import levels
+from coordd.messages.archive import ArchiveInfo, BeginRestore, FinishRestore, RestoreRows
+from coordd.messages.keyspace import SetHistory
+from coordd.messages.query import ListTokens, Tokens
+from coordd.messages.timeline import MOST_ROWS, Before
+from coordd.state.backups.archived_rows import READERS, deletes_its_keys, demand_readable, past
+from coordd.state.keys.schema import KeyHistoryRow
+from coordd.state.machine import Machine
+from coordd.state.schema import ARCHIVED, TABLES, ClockRow, TimelineRow
+from tests.unit.state import recording
+from tests.unit.state.backups.test_restore import rows
+from tests.unit.state.world import World
+
+Row = tuple[Any, ...]
+
+
+@pytest.fixture(scope="module")
+def written() -> dict[str, set[Row]]:
+    """All rows that the tables of archives had while the recorded logs were applied."""
+    found: dict[str, set[Row]] = {name: set() for name in ARCHIVED}
+    for level in (levels.FIRST, levels.SUPPORTED):
+        machine = Machine.open(":memory:")
+        tables = [table for table in machine._rows.tables if table.name in ARCHIVED]
+        for line in recording.load(recording.file_of(level)):
+            before = machine.digests
+            machine.apply(line.index, [(line.term, bytes.fromhex(line.entry))])
+            for table in tables:
+                if table.digest != before[table.name]:
+                    found[table.name].update(table.rows())
+        machine.close()
+    return found
+
+
+def test_what_the_state_writes_can_be_read(written: dict[str, set[Row]]) -> None:
+    """Else nobody could save it."""
+    assert {name for name, found in written.items() if not found} <= {"session_owners"}
+    demand_readable(tuple((name, tuple(found)) for name, found in written.items()))
+
+
+def test_a_column_that_holds_something_else_is_named(written: dict[str, set[Row]]) -> None:
+    for name, readers in READERS.items():
+        kind, facts = TABLES[name]
+        for column in readers:
+            row = min(written[name])
+            position = kind._fields.index(column)  # type: ignore[attr-defined]  # a NamedTuple
+            bad = (*row[:position], "[[", *row[position + 1 :])
+            with pytest.raises(InvalidError) as raised:
+                demand_readable(((name, (row, bad)),))
+            assert f"table {name}, row {bad[: facts.key]!a}: column {column} can't be read" in raised.value.text
+
+
+SERVICE = ("n", "web1", "web", '["v1"]', "", 80, "{}", "{}", 1, 1, 0, 1, 1)
+
+
+@pytest.mark.parametrize(
+    ("table", "row", "text"),
+    [
+        ("services", (*SERVICE[:3], "5", *SERVICE[4:]), r"\('n', 'web1'\): column tags"),
+        ("services", (*SERVICE[:3], "[5]", *SERVICE[4:]), "column tags"),
+        ("services", (*SERVICE[:7], '{"lan": "10.0.0.1"}', *SERVICE[8:]), "column tagged_addresses"),
+        ("services", SERVICE[:5], "does not fit table services"),
+        ("policies", ("p", "", '{"kay": {}}', 1, 1), r"\('p',\): column rules.*unknown part 'kay'"),
+        ("sessions", ("s", "", "", 1000, 0, "forget", "[]", "[]", 1, 1), "column behavior"),
+    ],
+)
+def test_rows_that_are_refused(table: str, row: Row, text: str) -> None:
+    with pytest.raises(InvalidError, match=text):
+        demand_readable(((table, (row,)),))
+
+
+@pytest.mark.parametrize("behavior", ["delete", "release"])
+def test_a_session_says_what_becomes_of_its_keys(behavior: str) -> None:
+    row = ("s", "", "", 1000, 0, behavior, "[]", "[]", 1, 1)
+    demand_readable((("sessions", (row,)),))
+    assert deletes_its_keys(row) == (behavior == "delete")
+
+
+def test_tables_of_later_versions_are_left_to_the_state() -> None:
+    demand_readable((("later", ((1, 2),)),))
+
+
+def test_a_token_without_its_role_is_shown(world: World) -> None:
+    """Its archive was made by hand."""
+    world.done(BeginRestore("r", ArchiveInfo(1, 1, 0, 1, True)))
+    token = ("t", "ff", "", "[]", 0, 1, 1)
+    details = ("t", "[]", "[]", "[]", '["gone"]', 0, 0, 0, "", "", "")
+    world.done(RestoreRows("r", 0, rows(tokens=[token], token_details=[details])))
+    world.done(FinishRestore("r", 1))
+    found = world.get(Tokens, ListTokens())
+    assert [(one.accessor, one.details.roles, one.details.role_names) for one in found.tokens] == [("t", (), ())]
+
+
+def test_the_past_of_a_cluster_is_told_to_another() -> None:
+    tables: dict[str, list[tuple[Any, ...]]] = {
+        "key_history": [KeyHistoryRow("keys", 1, 9, 1, 1, 1, 0, 60_000, 1 << 20)],
+        "clock": [ClockRow(100, 2, 5)],
+        "timeline": [TimelineRow(n, 1, 100 + n, "node", "a", "", "a", "joined", "") for n in range(MOST_ROWS + 1)],
+    }
+    settings, first, rest = past(lambda table: tables[table])
+    assert settings.history == SetHistory(True, 60_000, 1 << 20)
+    assert (len(first.rows), first.rows[0]) == (MOST_ROWS, Before(105, "node", "a", "joined", "a"))
+    assert (rest.first, len(rest.rows)) == (MOST_ROWS + 1, 1)
+    assert list(past(lambda _: [])) == []

@@ -1,0 +1,211 @@
+"""A state that is read out of its file in portions, and the file that is made of them."""
+
+import sqlite3
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+
+from coordd.errors import DamagedError, InvalidError, StorageError
+from coordd.messages import levels
+from coordd.messages.acl import AclRemovePolicy
+from coordd.messages.archive import ArchiveInfo, BeginRestore, RestoreRows
+from coordd.messages.command import (
+    AcquireLocks,
+    AgentRun,
+    CheckDefinition,
+    CheckDetails,
+    Command,
+    ExpireSessions,
+    ForceLockRelease,
+    KvPut,
+    LockAcquire,
+    NoteLeader,
+    Register,
+    ServiceDefinition,
+    ServiceDetails,
+    UpdateCoordinates,
+)
+from coordd.messages.coordinate import Coordinate
+from coordd.messages.datacenter import InviteDatacenter, Offer, RenewDatacenter
+from coordd.messages.groups import MoveKeys
+from coordd.messages.keyspace import SetHistory
+from coordd.messages.lock import WantedLock
+from coordd.messages.mirror import CopiedKey, CopiedTo, Copies, CopyKeys, CopyPart, FollowKeys, ListCopies
+from coordd.state.backups.export import Export
+from coordd.state.backups.loading import load
+from coordd.state.limits import Limits
+from coordd.state.schema import ARCHIVED
+from tests.unit.state import recording
+from tests.unit.state.world import World, rows
+
+FURTHER: list[Command] = [
+    Register(
+        "details",
+        "10.0.0.1",
+        services=(ServiceDefinition("proxy", "web-proxy"),),
+        checks=(CheckDefinition("tcp", "TCP"),),
+        service_details=(ServiceDetails("proxy", "connect-proxy", "web", "{}"),),
+        check_details=(CheckDetails("tcp", "{}"),),
+        external=True,
+    ),
+    UpdateCoordinates((("details", Coordinate()),)),
+    SetHistory(),
+    KvPut("event", b""),
+    Register("run", "10.0.0.2", "11111111-2222-3333-4444-555555555555", run=AgentRun("r1")),
+    msgspec.structs.replace(recording.D7, shown_hash=b"7" * 32, offer=Offer("o7")),
+    InviteDatacenter(bytes(32), 1 << 62, Offer("invited")),
+    recording.G8,
+    RenewDatacenter("metrics", "c8", recording.THERE),
+    MoveKeys("moved/", "metrics"),
+]
+"""For the tables that the recorded log has left empty at the point where it is cut."""
+
+
+@pytest.fixture
+def full(tmp_path: Path) -> Iterator[World]:
+    """A state with rows in every table that a command can fill."""
+    world = World(str(tmp_path / "full.db"))
+    recorded = recording.load(recording.file_of(levels.SUPPORTED))
+    first_removal = recording.index_of(AclRemovePolicy("p1"))
+    world.machine.apply(1, [(line.term, bytes.fromhex(line.entry)) for line in recorded[: first_removal - 1]])
+    world.time = world.machine.state_time
+    for command in FURTHER:
+        world.done(command)
+    world.done(NoteLeader(world.term, "alpha"))
+    _follow(world)
+    for session in ("holder", "waiter"):
+        world.grant(LockAcquire("native", world.session(session, owner="t1"), wait_ms=60_000))
+    world.run(AcquireLocks("holder", (WantedLock("lost"),), user=recording.USER))
+    world.done(ForceLockRelease("lost", "it hangs"))
+    world.done(BeginRestore("r", ArchiveInfo(1, 1, 0, 1, False)))
+    world.done(RestoreRows("r", 0, portion("kv", ("a", 0, 1, 1, 0, 1, "", b""))))
+    # One more than a command ends; the next command would end it.
+    expired = tuple((world.session(f"expired-{number}"), world.index) for number in range(Limits().portion + 1))
+    world.done(ExpireSessions(world.term, expired))
+    yield world
+    world.close()
+
+
+def _follow(world: World) -> None:
+    """Begin a copy that sets a key aside, and has another one in doubt."""
+    for key in ("copied/1", "copied/2"):
+        world.done(KvPut(key, b"own"))
+    world.done(FollowKeys("copied/", "dc2"))
+    middle, end = CopiedTo("x:0", 70, 0, 7, "copied/2"), CopiedTo("x:0", 70, 0, 7, "", True)
+    for to, changes in (middle, (CopiedKey("copied/1", b"there"),)), (end, ()):
+        copies = world.get(Copies, ListCopies())
+        world.done(CopyKeys("copied/", "dc2", CopyPart(copies.copies[0].position, to, 0, "x", changes, page=True)))
+
+
+def portion(table: str, *found: tuple[Any, ...]) -> bytes:
+    return msgspec.msgpack.encode([[table, found]])
+
+
+def portions(path: Path, *, whole: bool = False) -> list[bytes]:
+    with closing(Export(path, whole=whole)) as export:
+        return list(iter(export.next, b""))
+
+
+def tables_of(found: list[bytes]) -> list[str]:
+    return [name for one in found for name, _ in msgspec.msgpack.decode(one)]
+
+
+def test_a_state_that_is_made_of_all_portions_is_the_same_and_goes_on_alike(full: World, tmp_path: Path) -> None:
+    empty = {name for name, count in full.machine.row_counts.items() if not count and not name.startswith("restored_")}
+    assert not empty, "FURTHER lacks a command that fills these tables"
+    with closing(load(tmp_path / "new.db", portions(tmp_path / "full.db", whole=True))) as loaded:
+        assert loaded.digest == full.machine.digest
+        assert rows(loaded) == rows(full.machine)
+        full.done(KvPut("next", b"1"))
+        loaded.apply(loaded.applied + 1, full.log[-1:])
+        assert loaded.digest == full.machine.digest
+
+
+def test_tables_that_no_archive_brings_back_are_read_last_and_only_if_asked_for(full: World, tmp_path: Path) -> None:
+    path = tmp_path / "full.db"
+    archived = portions(path)
+    assert set(tables_of(archived)) == {name for name in ARCHIVED if full.machine.row_counts[name]}
+    whole = portions(path, whole=True)
+    assert whole[: len(archived)] == archived
+    assert not ARCHIVED & set(tables_of(whole[len(archived) :]))
+    with closing(Export(path, whole=True)) as export:
+        assert [export.other for _ in iter(export.next, b"")] == [n >= len(archived) for n in range(len(whole))]
+
+
+@pytest.mark.parametrize(("count", "size", "expected"), [(2_001, 0, [2_000, 1]), (4, 300_000, [2, 2])])
+def test_a_portion_ends_at_so_many_rows_or_bytes(tmp_path: Path, count: int, size: int, expected: list[int]) -> None:
+    world = World(str(tmp_path / "state.db"))
+    for number in range(count):
+        world.done(KvPut(f"k{number}", bytes(size)))
+    world.close()
+    found = [msgspec.msgpack.decode(one) for one in portions(tmp_path / "state.db")]
+    assert [(name, len(some)) for ((name, some),) in found] == [("kv", length) for length in expected]
+
+
+def test_a_large_row_is_a_portion_of_its_own(tmp_path: Path) -> None:
+    """Or a restore could not send it back in one command."""
+    world = World(str(tmp_path / "state.db"))
+    for key, size in (("a", 300_000), ("b", Limits().value_bytes), ("c", 1)):
+        world.done(KvPut(key, bytes(size)))
+    world.close()
+    found = [msgspec.msgpack.decode(one) for one in portions(tmp_path / "state.db")]
+    assert [[row[0] for row in some] for ((_, some),) in found] == [["a"], ["b"], ["c"]]
+
+
+def test_a_file_without_a_state_is_not_exported(tmp_path: Path) -> None:
+    path = tmp_path / "state.db"
+    with pytest.raises(StorageError, match=r"state\.db can't be read"):
+        Export(path)
+    World(str(path)).close()
+    with pytest.raises(StorageError, match=r"state\.db holds no state yet"):
+        Export(path)
+    path.write_bytes(b"no database" * 1_000)
+    with pytest.raises(DamagedError, match="not a database"):
+        Export(path)
+
+
+def test_an_export_ends_where_the_file_is_damaged(tmp_path: Path) -> None:
+    path = tmp_path / "state.db"
+    world = World(str(path))
+    world.done(KvPut("a", b"1"))
+    world.close()
+    with closing(sqlite3.connect(path)) as connection:
+        (page,) = connection.execute("SELECT rootpage FROM sqlite_schema WHERE name = 'kv'").fetchone()
+        (size,) = connection.execute("PRAGMA page_size").fetchone()
+    with path.open("r+b") as file:
+        file.seek((page - 1) * size)
+        file.write(b"\xff" * size)
+    with closing(Export(path)) as export, pytest.raises(DamagedError, match="malformed"):
+        list(iter(export.next, b""))
+
+
+def test_a_table_of_a_later_version_is_not_loaded(tmp_path: Path) -> None:
+    with pytest.raises(InvalidError, match="this version knows no table 'later'"):
+        load(tmp_path / "state.db", [portion("later", ("a", 1))])
+
+
+@pytest.mark.parametrize(
+    ("data", "text"),
+    [
+        (b"\xff", "the portion can't be read"),
+        (portion("kv", ("a", 1)), "a row does not fit table kv"),
+        (portion("kv", ("a", "0", 1, 1, 0, 1, "", b"")), "a row does not fit table kv"),
+        (portion("kv", ("a", 1 << 63, 1, 1, 0, 1, "", b"")), "a number in table kv is out of range"),
+    ],
+)
+def test_what_is_no_row_is_refused(tmp_path: Path, data: bytes, text: str) -> None:
+    with pytest.raises(InvalidError, match=text):
+        load(tmp_path / "state.db", [data])
+
+
+def test_rows_that_exclude_each_other_leave_the_file_empty(tmp_path: Path) -> None:
+    path = tmp_path / "state.db"
+    twins = [(name, "ff", "", "[]", 0, 1, 1) for name in ("one", "two")]
+    with pytest.raises(InvalidError, match="exclude each other"):
+        load(path, [portion("kv", ("a", 0, 1, 1, 0, 1, "", b"")), portion("tokens", *twins)])
+    world = World(str(path))
+    assert not any(world.machine.row_counts.values())

@@ -1,0 +1,517 @@
+"""An archive of the state, and bringing it back into a cluster that has gone on since."""
+
+from collections.abc import Iterable, Iterator
+from hashlib import sha256
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+
+from coordd.access.authorizer import ALLOW_ALL
+from coordd.messages.acl import AclRemovePolicy
+from coordd.messages.archive import ArchiveInfo, BeginRestore, ClearRestore, FinishRestore, Portion, RestoreRows
+from coordd.messages.command import (
+    AclBootstrap,
+    AclDeleteToken,
+    AclPutToken,
+    CheckDefinition,
+    DestroySession,
+    Done,
+    Fence,
+    KvDelete,
+    KvPut,
+    LockAcquire,
+    RaiseFeatureLevel,
+    Register,
+    RegisterClient,
+    ServiceDefinition,
+)
+from coordd.messages.datacenter import JoinDatacenter, Offer, ServerElsewhere
+from coordd.messages.entry import encode_configuration
+from coordd.messages.prepared_query import PreparedQuery, PutPreparedQuery
+from coordd.messages.query import (
+    KvGet,
+    KvList,
+    KvPairs,
+    ListLocks,
+    ListNodes,
+    ListSessions,
+    LockInfo,
+    Locks,
+    ResolveToken,
+    TokenRules,
+)
+from coordd.state.backups.export import Export
+from coordd.state.backups.restore import Leftovers
+from coordd.state.machine import Machine
+from coordd.state.schema import ARCHIVED
+from coordd.state.topics import Topic
+from coordd.types import Configuration
+from tests.unit.state.world import SECOND, World
+
+INFO = ArchiveInfo(1, 1, 0, 1, False)
+
+
+@pytest.fixture
+def disk(tmp_path: Path) -> Iterator[World]:
+    """A state in a file: an export reads it."""
+    world = World(str(tmp_path / "state.db"))
+    yield world
+    assert world.machine.verify()
+    world.close()
+
+
+def path_of(world: World) -> str:
+    """The file that its connection uses."""
+    return str(world.machine._connection.execute("PRAGMA database_list").fetchone()[2])
+
+
+def archive(world: World) -> tuple[ArchiveInfo, list[bytes]]:
+    export = Export(Path(path_of(world)))
+    try:
+        return export.info, list(iter(export.next, b""))
+    finally:
+        export.close()
+
+
+def restore(world: World, info: ArchiveInfo, portions: Iterable[bytes]) -> tuple[Done, set[Topic]]:
+    world.done(BeginRestore("r", info))
+    number = 0
+    for number, data in enumerate(portions, start=1):
+        world.done(RestoreRows("r", number - 1, data))
+    done = world.done(FinishRestore("r", number))
+    changes = world.machine.changes
+    clear(world)
+    return done, changes
+
+
+def clear(world: World) -> int:
+    """How many commands it takes."""
+    count = 1
+    while world.run(ClearRestore()) != Done(world.index, ok=False):
+        count += 1
+    return count
+
+
+def values(world: World) -> dict[str, bytes]:
+    return {pair.key: pair.value for pair in world.get(KvPairs, KvList("")).pairs}
+
+
+def locks(world: World) -> tuple[LockInfo, ...]:
+    return world.get(Locks, ListLocks()).locks
+
+
+def fill(world: World) -> None:
+    service = ServiceDefinition("web1", "web", ("v1",), port=80)
+    world.done(Register("n", "10.0.0.1", services=(service,), checks=(CheckDefinition("c", "c", "passing", "web1"),)))
+    world.done(KvPut("a", b"1", flags=(1 << 64) - 1))
+    world.done(KvPut("b", b"2"))
+
+
+def test_every_table_is_archived_or_has_a_reason_not_to_be(world: World) -> None:
+    """Whoever adds one decides."""
+    of_the_log = {"meta", "clients", "topics", "restores", "key_events", "key_history"}
+    of_the_moment = {"kv_delays", "locks", "lock_waiters", "events", "coordinates", "node_runs", "ending_sessions"}
+    of_the_moment |= {"lock_grants", "lock_requests", "lost_locks"}
+    of_the_cluster = {"admission", "datacenters", "invitations", "copies", "copy_doubts", "kept_aside"}
+    of_the_cluster |= {"groups", "homes", "offers", "datacenter_tokens"}
+    of_the_cluster |= {"clock", "timeline"}  # what has happened here is no older than the cluster
+    tables = {name for name in world.machine.row_counts if not name.startswith("restored_")}
+    assert tables == ARCHIVED | of_the_log | of_the_moment | of_the_cluster
+
+
+def test_the_state_is_what_it_was(disk: World) -> None:
+    fill(disk)
+    saved = archive(disk)
+    before = disk.content()
+    disk.done(KvPut("a", b"other"))
+    disk.done(KvPut("c", b"later"))
+    disk.done(Register("later", "10.0.0.2"))
+    restore(disk, *saved)
+    assert values(disk) == {"a": b"1", "b": b"2"}
+    after = disk.content()
+    for name in ARCHIVED:
+        assert len(after[name]) == len(before[name]), name
+        assert after[f"restored_{name}"] == []
+    (pair,) = disk.value(KvGet("a")).pairs  # type: ignore[union-attr]
+    assert pair.flags == (1 << 64) - 1
+
+
+def test_the_text_of_a_ttl_comes_back_with_its_session(disk: World) -> None:
+    disk.done(RaiseFeatureLevel(disk.term, 3))
+    disk.session("s1", ttl="10.0s")
+    saved = archive(disk)
+    disk.done(DestroySession("s1"))
+    restore(disk, *saved)
+    (session,) = disk.value(ListSessions()).sessions  # type: ignore[union-attr]
+    assert session.ttl == "10.0s"
+
+
+def test_rule_93_a_later_table_is_not_restored_below_its_level(world: World) -> None:
+    """A server of an older version lacks it and refuses such rows: all servers have to do the same."""
+    data = rows(session_details=[("s1", "1m")])
+    world.done(RaiseFeatureLevel(world.term, 2))
+    world.done(BeginRestore("r", INFO))
+    assert world.failed(RestoreRows("r", 0, data)) == "an archive holds no table 'session_details'"
+    world.done(RaiseFeatureLevel(world.term, 3))
+    world.done(RestoreRows("r", 0, data))
+    assert "session_details in the archive belongs to nothing in sessions" in world.failed(FinishRestore("r", 1))
+
+
+def test_an_export_sees_one_moment(disk: World) -> None:
+    for number in range(3_000):
+        disk.done(KvPut(f"k{number}", b"old"))
+    export = Export(Path(path_of(disk)))
+    portions = [export.next()]
+    disk.done(KvPut("k2999", b"new"))
+    portions += iter(export.next, b"")
+    export.close()
+    assert len(portions) > 1
+    restore(disk, export.info, portions)
+    assert set(values(disk).values()) == {b"old"}
+
+
+def test_old_rows_go_some_at_a_time(world: World) -> None:
+    for number in range(1_001):
+        world.done(KvPut(f"k{number}", b""))
+    world.done(BeginRestore("r", INFO))
+    world.done(FinishRestore("r", 0))
+    assert values(world) == {}
+    assert world.machine.row_counts["restored_kv"] == 1_001
+    assert clear(world) == 3
+
+
+def test_a_restore_is_not_ended_for_what_another_one_has_left(disk: World) -> None:
+    fill(disk)
+    info, portions = archive(disk)
+    disk.done(BeginRestore("new", info))
+    disk.done(RestoreRows("new", 0, portions[0]))
+    for only in ("", "old"):
+        assert disk.run(ClearRestore(only)) == Done(disk.index, ok=False)
+    disk.done(FinishRestore("new", 1))
+    while disk.run(ClearRestore("")) != Done(disk.index, ok=False):
+        pass
+    assert disk.machine.restore_leftovers() is None
+
+
+def test_what_lies_aside_is_told_with_the_restore_that_it_is_for(world: World) -> None:
+    world.done(KvPut("old", b""))
+    world.done(BeginRestore("r", INFO))
+    assert world.machine.restore_leftovers() is None
+    world.done(RestoreRows("r", 0, rows(kv=[KEY])))
+    assert world.machine.restore_leftovers() == Leftovers("r", 1)
+    world.done(FinishRestore("r", 1))
+    assert world.machine.restore_leftovers() == Leftovers("", 0), "the old rows"
+    clear(world)
+    assert world.machine.restore_leftovers() is None
+
+
+def test_indexes_never_go_back(disk: World) -> None:
+    """Also not those of a key that was changed while the archive was on its way."""
+    fill(disk)
+    info, portions = archive(disk)
+    disk.done(BeginRestore("r", info))
+    for number, data in enumerate(portions):
+        disk.done(RestoreRows("r", number, data))
+    disk.done(KvPut("a", b"meanwhile"))
+    seen = {query: disk.ask(query).index for query in (KvGet("a"), KvGet("gone"), KvList(""), ListNodes())}
+    disk.done(FinishRestore("r", len(portions)))
+    assert ("acl",) in disk.machine.changes  # which wakes everybody
+    for query, index in seen.items():
+        assert disk.ask(query).index > index
+    disk.done(KvPut("a", b"next"))
+    assert disk.ask(KvGet("a")).index == disk.index
+
+
+def test_who_holds_a_lock_loses_it_with_its_delay(disk: World) -> None:
+    fill(disk)
+    saved = archive(disk)
+    holder, other = disk.session("holder", lock_delay_ms=5_000), "other"
+    disk.done(KvPut("lock", b"", acquire=holder))
+    disk.run(LockAcquire("native", holder))
+    restore(disk, *saved)
+    assert disk.value(ListSessions()).sessions == ()  # type: ignore[union-attr]
+    disk.session(other)
+    assert disk.run(KvPut("lock", b"", acquire=other)) == Done(disk.index, ok=False)
+    assert disk.run(LockAcquire("native", other)).token == 0  # type: ignore[union-attr]
+
+
+def test_holders_are_ended_in_portions_before(world: World) -> None:
+    """And no lock passes from one that ends to one that ends next."""
+    world.done(RaiseFeatureLevel(world.term, 2))
+    for number in range(250):
+        session = world.session(f"s{number}", lock_delay_ms=0)
+        world.run(LockAcquire(f"lock{number % 240}", session, wait_ms=60_000))
+    world.session("idle")
+    world.done(BeginRestore("r", INFO))
+    finish = FinishRestore("r", 0)
+    ends = world.machine.preceding(finish, world.term)
+    assert [len(command.sessions) for command in ends] == [100, 100, 50]
+    for command in ends:
+        world.done(command)
+        assert {row.holder for row in locks(world)}.isdisjoint(f"s{number}" for number in range(240, 250))
+    assert world.machine.preceding(finish, world.term) == []
+    assert locks(world) == ()
+    assert [one.id for one in world.machine.sessions_alive()] == ["idle"]
+
+
+def test_nobody_is_ended_for_a_restore_that_will_be_refused(world: World) -> None:
+    world.run(LockAcquire("lock", world.session("holder")))
+    orphan = ("n", "s", "s", "[]", "", 0, "{}", "{}", 1, 1, 0, 1, 1)
+    twins = [(name, "ff", "", "[]", 0, 1, 1) for name in ("one", "two")]
+    with_acl = msgspec.structs.replace(INFO, access_control=True)
+    for info, data, fits in (
+        (INFO, rows(services=[orphan]), False),
+        (INFO, rows(tokens=twins), True),
+        (with_acl, rows(tokens=twins), False),
+        (with_acl, rows(policy_details=[("gone", "id", "", "[]", 1)]), False),
+        (INFO, rows(policy_details=[("gone", "id", "", "[]", 1)]), True),
+    ):
+        world.done(BeginRestore("r", info))
+        assert not world.machine.preceding(FinishRestore("r", 1), world.term), "a portion is missing"
+        world.done(RestoreRows("r", 0, data))
+        assert bool(world.machine.preceding(FinishRestore("r", 1), world.term)) is fits
+        clear(world)
+
+
+def test_sessions_and_their_keys_come_back(disk: World) -> None:
+    session = disk.session("s")
+    disk.done(KvPut("lock", b"", acquire=session))
+    saved = archive(disk)
+    disk.done(KvPut("lock", b"", release=session))
+    _, changes = restore(disk, *saved)
+    assert disk.value(KvGet("lock")).pairs[0].session == session  # type: ignore[union-attr]
+    assert ("session", session) in changes
+    assert disk.machine.sessions_alive()[0].create_index < disk.index
+
+
+def test_no_session_lives_through_a_restore(disk: World) -> None:
+    """Whoever had one in the archive would renew it, and believe to hold what others can take."""
+    disk.done(RaiseFeatureLevel(disk.term, 4))
+    holder, deleting = disk.session("holder", ttl="10s"), disk.session("deleting", behavior="delete")
+    disk.run(LockAcquire("lock", holder))
+    disk.done(KvPut("held", b"1", acquire=holder))
+    disk.done(KvPut("gone", b"1", acquire=deleting))
+    disk.done(PutPreparedQuery("q1", PreparedQuery("web", "bound", session=holder)))
+    disk.done(PutPreparedQuery("q2", PreparedQuery("web", "free")))
+    saved = archive(disk)
+    _, changes = restore(disk, *saved)
+    content = disk.content()
+    assert not any(content[name] for name in ("sessions", "session_details", "session_owners"))
+    assert [row[0] for row in content["prepared_queries"]] == ["q2"]
+    assert {pair.key: pair.session for pair in disk.value(KvList("")).pairs} == {"held": "", "lock/.lock": ""}  # type: ignore[union-attr]
+    assert {("session", holder), ("session", deleting)} <= changes
+    assert "is not held" in disk.failed(KvPut("a", b"", fence=Fence("lock", 6)), "conflict")
+
+
+@pytest.mark.parametrize(
+    ("given", "seconds"),
+    [
+        ({"ttl_ms": 10_000, "lock_delay_ms": 0}, 10),
+        ({"ttl_ms": 10_000, "lock_delay_ms": 30_000}, 30),
+        ({"node": "n", "ttl_ms": 10_000, "lock_delay_ms": 0}, 20),
+        ({"node": "n", "ttl_ms": 0, "lock_delay_ms": 0}, 15),
+    ],
+)
+@pytest.mark.parametrize("ends_before", [True, False])
+def test_nobody_gets_a_lock_before_its_holder_can_know_of_the_restore(
+    world: World, given: dict[str, Any], seconds: int, ends_before: bool
+) -> None:
+    """The holder trusts its last renewal, however it is told that the session has ended."""
+    world.done(RaiseFeatureLevel(world.term, 4))
+    world.done(Register("n", "10.0.0.1"))
+    holder, waiter = world.session("holder", **given), world.session("waiter", lock_delay_ms=0)
+    world.run(LockAcquire("lock", holder))
+    world.run(LockAcquire("lock", waiter, wait_ms=60_000))
+    world.done(KvPut("key", b"", acquire=holder))
+    world.done(BeginRestore("r", INFO))
+    if ends_before:
+        for command in world.machine.preceding(FinishRestore("r", 0), world.term):
+            world.done(command)
+    world.done(FinishRestore("r", 0))
+    assert world.machine.sessions_alive() == []
+    other = world.session("other")
+    world.time += seconds * SECOND - 1
+    assert not world.grant(LockAcquire("lock", other)).token
+    assert not world.run(KvPut("key", b"", acquire=other)).ok  # type: ignore[union-attr]
+    world.time += 1
+    assert world.grant(LockAcquire("lock", other)).token
+    world.done(KvPut("key", b"", acquire=other))
+
+
+def test_nobody_gets_a_place_of_a_semaphore_before_its_holder_can_know_of_the_restore(world: World) -> None:
+    """Not even by the key NAME/.lock, which Consul's clients change by compare-and-set."""
+    world.done(RaiseFeatureLevel(world.term, 4))
+    flags = 0xE0F69A2BAA414DE0
+    for name, ttl_ms in (("a", 20_000), ("b", 10_000), ("c", 10_000)):
+        world.session(name, ttl_ms=ttl_ms, behavior="delete")
+        world.done(KvPut(f"job/{name}", b"", flags=flags, acquire=name))
+    world.done(DestroySession("c"))
+    world.done(KvPut("job/.lock", b"{}", flags=flags, cas=0))
+    world.done(BeginRestore("r", INFO))
+    world.done(FinishRestore("r", 0))
+    take = KvPut("job/.lock", b"{}", flags=flags, cas=0)
+    world.time += 20 * SECOND - 1
+    assert world.run(take) == Done(world.index, ok=False)
+    world.done(KvPut("job/.lock", b"no semaphore", cas=0))
+    world.done(KvDelete("job/.lock"))
+    world.time += 1
+    world.done(take)
+
+
+def test_all_sessions_are_ended_in_portions_before(world: World) -> None:
+    """Also those that hold nothing."""
+    world.done(RaiseFeatureLevel(world.term, 4))
+    for name in ("idle", "holder", "waiter"):
+        world.session(name)
+    world.run(LockAcquire("lock", "holder"))
+    world.run(LockAcquire("lock", "waiter", wait_ms=60_000))
+    world.done(BeginRestore("r", INFO))
+    (command,) = world.machine.preceding(FinishRestore("r", 0), world.term)
+    assert [id for id, _ in command.sessions] == ["waiter", "holder", "idle"]
+
+
+def test_sessions_of_an_archive_that_do_not_come_back_are_not_judged(world: World) -> None:
+    """A key may belong to one that the archive lacks."""
+    world.done(RaiseFeatureLevel(world.term, 4))
+    world.session("idle")
+    world.done(BeginRestore("r", INFO))
+    world.done(RestoreRows("r", 0, rows(session_details=[("s1", "1m")], kv=[(*KEY[:-2], "nobody", b"")])))
+    assert world.machine.preceding(FinishRestore("r", 1), world.term)
+    world.done(FinishRestore("r", 1))
+    assert world.value(KvGet("a")).pairs[0].session == ""  # type: ignore[union-attr]
+
+
+def test_numbered_writes_are_still_known(disk: World) -> None:
+    client = disk.run(RegisterClient()).index
+    first = disk.run(KvPut("a", b"1"), client, 1)
+    restore(disk, *archive(disk))
+    assert disk.run(KvPut("a", b"1"), client, 1) == first
+
+
+def test_access_control_comes_only_from_an_archive_that_has_it(disk: World, world: World) -> None:
+    fill(disk)
+    without = archive(disk)
+    disk.done(AclBootstrap("root", bytes(32)))
+    restore(disk, *without)
+    assert disk.machine.acl_enabled
+    assert len(disk.content()["tokens"]) == 1
+    world.done(KvPut("x", b""))
+    restore(world, *archive(disk))
+    assert world.machine.acl_enabled
+    assert len(world.content()["tokens"]) == 1
+
+
+@pytest.mark.parametrize("level", [6, 7])
+def test_passwords_are_salted_as_in_the_cluster_that_made_them(disk: World, world: World, level: int) -> None:
+    """An archive of an earlier level says in which cluster it was made."""
+    for one, name in ((disk, "old"), (world, "new")):
+        configuration = Configuration(name, "dc1", ())
+        one.machine.apply(one.index + 1, [(one.term, encode_configuration(configuration))])
+    disk.done(RaiseFeatureLevel(disk.term, level))
+    disk.done(AclBootstrap("root", bytes(32)))
+    world.done(RaiseFeatureLevel(world.term, 7))
+    assert salt(world) == "new"
+    info, portions = archive(disk)
+    restore(world, msgspec.structs.replace(info, cluster_id="old"), portions)
+    assert salt(world) == "old"
+    restore(world, INFO, [])
+    assert salt(world) == "old", "without access control users stay as they are"
+
+
+def salt(world: World) -> str:
+    return world.get(TokenRules, ResolveToken()).salt
+
+
+def rows(**tables: list[tuple[Any, ...]]) -> bytes:
+    portion: Portion = tuple((name, tuple(found)) for name, found in tables.items())
+    return msgspec.msgpack.encode(portion)
+
+
+KEY = ("a", 0, 1, 1, 0, 1, "", b"")
+
+
+@pytest.mark.parametrize(
+    ("data", "text"),
+    [
+        (b"\xff", "can't be read"),
+        (rows(clients=[(1, "", 1, 1, "")]), "holds no table 'clients'"),
+        (rows(kv=[KEY[:-1]]), "does not fit table kv"),
+        (rows(kv=[(*KEY[:-1], "text")]), "does not fit table kv"),
+        (rows(kv=[("a", 1 << 63, *KEY[2:])]), "out of range"),
+        (rows(kv=[KEY] * 10_001), "too many rows"),
+    ],
+)
+def test_portions_that_are_refused(world: World, data: bytes, text: str) -> None:
+    world.done(BeginRestore("r", INFO))
+    assert text in world.failed(RestoreRows("r", 0, data))
+
+
+def test_what_does_not_fit_together_changes_nothing(world: World) -> None:
+    world.done(KvPut("a", b"1"))
+    world.done(BeginRestore("r", msgspec.structs.replace(INFO, access_control=True)))
+    orphan = ("n", "s", "s", "[]", "", 0, "{}", "{}", 1, 1, 0, 1, 1)
+    world.done(RestoreRows("r", 0, rows(services=[orphan], kv=[])))
+    assert "belongs to nothing in nodes" in world.failed(FinishRestore("r", 1))
+    clear(world)
+    twins = [(name, "ff", "", "[]", 0, 1, 1) for name in ("one", "two")]
+    world.done(BeginRestore("r", msgspec.structs.replace(INFO, access_control=True)))
+    world.done(RestoreRows("r", 0, rows(tokens=twins)))
+    assert "exclude each other" in world.failed(FinishRestore("r", 1))
+    assert values(world) == {"a": b"1"}
+
+
+def test_the_order_of_a_restore(world: World) -> None:
+    world.done(BeginRestore("r", INFO))
+    assert "0 portions of this restore are here, not 1" in world.failed(RestoreRows("r", 1, rows(kv=[KEY])), "conflict")
+    world.done(RestoreRows("r", 0, rows(kv=[KEY])))
+    assert "1 portions" in world.failed(FinishRestore("r", 2), "conflict")
+    assert "no such restore" in world.failed(FinishRestore("other", 1), "not-found")
+    assert "clear them first" in world.failed(BeginRestore("other", INFO), "busy")
+    assert clear(world) == 1
+    assert "no such restore" in world.failed(FinishRestore("r", 1), "not-found")
+    assert "upgrade it first" in world.failed(
+        BeginRestore("r", msgspec.structs.replace(INFO, feature_level=2)), "conflict"
+    )
+    world.done(RaiseFeatureLevel(world.term, 2))
+    world.done(BeginRestore("r", msgspec.structs.replace(INFO, feature_level=2)))
+
+
+def test_a_restart_in_the_middle_loses_nothing(disk: World) -> None:
+    fill(disk)
+    info, portions = archive(disk)
+    disk.done(KvPut("a", b"other"))
+    disk.done(BeginRestore("r", info))
+    disk.done(RestoreRows("r", 0, portions[0]))
+    digest, path = disk.machine.digest, path_of(disk)
+    disk.machine.close()
+    disk.machine = Machine.open(path)
+    assert disk.machine.digest == digest
+    for number, data in enumerate(portions[1:], start=1):
+        disk.done(RestoreRows("r", number, data))
+    done = disk.done(FinishRestore("r", len(portions)))
+    clear(disk)
+    assert values(disk)["a"] == b"1"
+    assert disk.machine.query(KvGet("a"), ALLOW_ALL).index == done.index
+
+
+def test_tokens_of_joined_datacenters_outlive_a_restore(disk: World) -> None:
+    disk.done(RaiseFeatureLevel(disk.term, 9))
+    disk.done(AclBootstrap("root", sha256(b"root").digest()))
+    disk.done(AclPutToken("twin", sha256(b"of dc4").digest(), ()))
+    before = archive(disk)
+    disk.done(AclDeleteToken("twin"))
+    offer, there = Offer("abcdef01", '{"key": {"a": "read"}}'), (ServerElsewhere("10.2.0.1:8311", "k" * 40),)
+    disk.done(JoinDatacenter("dc2", "c2", there, "dc1", shown_hash=sha256(b"shown").digest(), offer=offer))
+    for name in ("dc3", "dc4"):
+        hashed = sha256(f"of {name}".encode()).digest()
+        disk.done(JoinDatacenter(name, name, there, "dc1", shown_hash=hashed, offer=Offer(f"{name}-token")))
+    disk.done(AclRemovePolicy("dc3-token"))  # an operator may
+    disk.done(AclPutToken("later", sha256(b"later").digest(), ()))
+    restore(disk, *before)
+    assert [(disk.machine.authorizer(f"of {name}") or "")[0] for name in ("dc3", "dc4")] == ["dc3-token", "twin"]
+    assert disk.machine.authorizer("later") is None
+    found = disk.machine.authorizer("shown")
+    assert found is not None
+    assert found[1].allows("key", "a", "read")

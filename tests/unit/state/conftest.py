@@ -1,0 +1,22 @@
+"""A machine in memory for each test, whose digest is compared with its rows at the end."""
+
+from collections.abc import Iterator
+
+import pytest
+
+from tests.unit.state.world import World
+
+
+@pytest.fixture(autouse=True)
+def _close_worlds() -> Iterator[None]:
+    """Whatever world a test leaves open is closed after it."""
+    yield
+    for world in list(World.opened):
+        world.close()
+
+
+@pytest.fixture
+def world() -> Iterator[World]:
+    world = World()
+    yield world
+    assert world.machine.verify(), "the digest kept while applying is not that of the rows"

@@ -1,0 +1,108 @@
+"""Moving the write-ahead log of a state file on a connection of its own."""
+
+from itertools import pairwise
+from pathlib import Path
+
+import pytest
+
+from coordd.errors import BusyError, DamagedError, DiskFullError, StorageError
+from coordd.messages.command import KvPut
+from coordd.state.file import checkpoint
+from coordd.state.file.checkpoint import checkpoint_file, log_bytes, owed_bytes, shrink_wal
+from coordd.state.machine import Machine
+from tests.support.descriptors import no_descriptors
+from tests.support.small_disk import fill, small_disk
+from tests.unit.state.world import entry as command_entry
+
+
+def test_it_is_known_by_how_much_the_file_will_grow(tmp_path: Path) -> None:
+    path = tmp_path / "state.db"
+    machine = Machine.open(str(path))
+    checkpoint_file(path)
+    assert owed_bytes(machine) == 0
+    machine.apply(1, [(1, command_entry(KvPut("k", b"x" * 100_000)))])
+    owed, before = owed_bytes(machine), path.stat().st_size
+    checkpoint_file(path)
+    assert path.stat().st_size - before == owed > 90_000
+    path.unlink()
+    assert owed_bytes(machine) == owed_bytes(Machine.open(":memory:")) == 0
+    machine.close()
+
+
+def test_a_large_log_gives_its_space_back_bit_by_bit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """All at once would hold up the loop for longer than an election timeout."""
+    kept = 2_000_000
+    monkeypatch.setattr(checkpoint, "_GIVEN_BACK_BYTES", 1_000_000)
+    path, wal = tmp_path / "state.db", tmp_path / "state.db-wal"
+    machine = Machine.open(str(path))
+    assert shrink_wal(machine, kept, at_once=False) == kept
+    for number in range(60):
+        machine.apply(machine.applied + 1, [(1, command_entry(KvPut("k", bytes([number]) * 100_000)))])
+    sizes = [wal.stat().st_size]
+    for _ in range(8):
+        checkpoint_file(path)
+        most = shrink_wal(machine, kept, at_once=False)
+        machine.apply(machine.applied + 1, [(1, command_entry(KvPut("k", b"")))])
+        sizes.append(wal.stat().st_size)
+        assert log_bytes(machine) == sizes[-1] <= most
+    assert [before - after for before, after in pairwise(sizes)][:3] == [1_000_000] * 3
+    assert sizes[-1] == 2_000_000
+    for number in range(60):
+        machine.apply(machine.applied + 1, [(1, command_entry(KvPut("k", bytes([number]) * 100_000)))])
+    checkpoint_file(path)
+    shrink_wal(machine, kept, at_once=True)  # the disk is full
+    machine.apply(machine.applied + 1, [(1, command_entry(KvPut("k", b"")))])
+    assert wal.stat().st_size == 2_000_000
+    machine.close()
+    shrink_wal(Machine.open(":memory:"), kept, at_once=True)
+
+
+@pytest.mark.needs("mounts")
+def test_on_a_full_disk_it_makes_space_for_what_is_not_committed(tmp_path: Path) -> None:
+    """The write-ahead log begins anew with the next transaction, and that is begun when one has failed."""
+
+    def entries(value: bytes) -> list[tuple[int, bytes]]:
+        return [(1, command_entry(KvPut(f"k{number}", 100_000 * value))) for number in range(10)]
+
+    with small_disk(tmp_path / "disk", 16) as disk:
+        machine = Machine.open(str(disk / "state.db"))
+        machine.apply(1, entries(b"a") + entries(b"b"))
+        assert machine.checkpoint()
+        for first, value in ((21, b"c"), (31, b"d"), (41, b"e")):
+            machine.apply(first, entries(value))
+        fill(disk)
+        machine.apply(51, entries(b"f"), held=True)
+        with pytest.raises(DiskFullError):
+            machine.commit()
+        assert checkpoint_file(disk / "state.db")
+        with pytest.raises(DiskFullError):
+            machine.commit()
+        machine.commit()
+        assert not machine.held
+        machine.close()
+
+
+def test_a_file_that_was_replaced_meanwhile_is_not_made_anew(tmp_path: Path) -> None:
+    path = tmp_path / "gone.db"
+    with pytest.raises(StorageError, match=r"gone\.db"):
+        checkpoint_file(path)
+    assert not path.exists()
+
+
+def test_without_a_file_descriptor_nothing_is_done_and_it_may_be_tried_again(tmp_path: Path) -> None:
+    path = tmp_path / "state.db"
+    machine = Machine.open(str(path))
+    with no_descriptors(), pytest.raises(BusyError, match="too many open files"):
+        checkpoint_file(path)
+    checkpoint_file(path)
+    machine.close()
+
+
+def test_what_makes_no_sense_is_damage(tmp_path: Path) -> None:
+    path = tmp_path / "state.db"
+    Machine.open(str(path)).close()
+    with path.open("r+b") as file:
+        file.seek(100)
+        file.write(b"\xff" * 8)
+    with pytest.raises(DamagedError, match="is damaged"):
+        checkpoint_file(path)

@@ -1,0 +1,216 @@
+"""Ranges follow the order of bytes, and cost what they return, whatever bytes their keys have."""
+
+import random
+import sqlite3
+import sys
+from collections.abc import Callable
+from contextlib import closing
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from coordd.messages import levels
+from coordd.messages.command import RaiseFeatureLevel
+from coordd.messages.key_bytes import BYTES, byte_range, bytes_of, common_prefix, longest_prefix, text_of
+from coordd.messages.keyspace import (
+    Choice,
+    Chosen,
+    Compare,
+    DeleteRange,
+    GetHistory,
+    HistoryInfo,
+    KvChange,
+    KvOutcome,
+    KvRead,
+    ListKvEvents,
+    Put,
+    Range,
+    ReadRange,
+    SetHistory,
+    lease_session,
+)
+from coordd.state.file.indexes import byte_order
+from coordd.state.keys import mvcc_reads
+from coordd.state.topics import KV_PREFIX
+from coordd_agent.etcd.keys import range_of
+from tests.unit.agent.etcd.test_ranges import draw, draw_range, within
+from tests.unit.state.world import SECOND, World
+
+KEYS = 1_536
+LAYOUTS: dict[str, Callable[[int], bytes]] = {
+    "text": lambda number: b"/jfs/%08d" % number,
+    "juicefs": lambda number: b"/jfs\xfdA" + number.to_bytes(8, "big") + b"I",
+    "seaweedfs": lambda number: b"dir\0%08d" % number,
+    "integers": lambda number: (number << 16).to_bytes(4, "big"),
+}
+"""Keys that sort like their numbers."""
+
+
+def with_history(path: str = ":memory:", level: int = levels.SUPPORTED) -> World:
+    world = World(path)
+    world.done(RaiseFeatureLevel(world.term, level))
+    world.done(SetHistory())
+    return world
+
+
+def put_all(world: World, keys: list[bytes], value: bytes = b"", lease: str = "") -> None:
+    for first in range(0, len(keys), 128):
+        puts = tuple(Put(text_of(key), value, lease) for key in keys[first : first + 128])
+        assert isinstance(world.run(KvChange(Choice(success=puts))), KvOutcome)
+
+
+def read(world: World, operation: ReadRange) -> Range:
+    result = world.get(KvOutcome, KvRead(operation)).result
+    assert isinstance(result, Range)
+    return result
+
+
+def sqlite_steps(world: World, work: Callable[[], object]) -> int:
+    steps = list[None]()
+    world.machine._connection.set_progress_handler(lambda: steps.append(None), 1)
+    work()
+    world.machine._connection.set_progress_handler(None, 1)
+    return len(steps)
+
+
+def test_sql_expression_decodes_every_key() -> None:
+    chance = random.Random(1)
+    alphabet = [*range(256), *b"\xf4\x8f\xb8\xb9\xba\xbb\xfb\x48\x4f" * 30]
+    keys = [text_of(bytes(chance.choices(alphabet, k=chance.randint(1, 9)))) for _ in range(3_000)]
+    keys += [text_of(draw(chance)) for _ in range(1_000)] + [chr(BYTES + byte) for byte in range(256)]
+    with closing(sqlite3.connect(":memory:")) as connection:
+        for key in keys:
+            (digits,) = connection.execute(f"SELECT {byte_order('?1')}", (key,)).fetchone()
+            assert digits == bytes_of(key).hex().upper()
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_range_cost_does_not_depend_on_other_keys(layout: str) -> None:
+    world, key_at = with_history(), LAYOUTS[layout]
+    lease = world.session(lease_session("1"), behavior="delete")
+    put_all(world, [key_at(number) for number in range(KEYS)])
+    old = world.index
+    put_all(world, [key_at(number) for number in range(KEYS)], b"new")
+    recent = world.index
+    put_all(world, [key_at(0)], lease=lease)
+    key, end = range_of(key_at(999), key_at(1_001))
+    reads = {
+        "current": ReadRange(key, end),
+        "count": ReadRange(key, end, count_only=True),
+        "descending": ReadRange(key, end, descending=True),
+        "sorted": ReadRange(key, end, by="modify", limit=1),
+        "old revision": ReadRange(key, end, revision=old),
+        "recent revision": ReadRange(key, end, revision=recent),
+        "next page": ReadRange(key, "", skip=1, limit=2),
+        "next page at old revision": ReadRange(key, "", revision=old, skip=1, limit=2),
+        "keys of a lease": ReadRange("", "", lease=lease),
+    }
+    work: dict[str, Callable[[], object]] = {name: partial(read, world, one) for name, one in reads.items()}
+    work["compare"] = partial(world.run, KvChange(Choice((Compare(key, "version", ">", 0, end=end),))))
+    work["watch"] = partial(world.ask, ListKvEvents(*range_of(key_at(998), key_at(999)), revision=recent))
+    work["delete"] = partial(world.run, KvChange(DeleteRange(key, end, previous=True)))
+    steps = {name: sqlite_steps(world, one) for name, one in work.items()}
+    # Two operations skip `_FEW_EVENTS` events to choose an index, with 3 steps for each.
+    assert {name: count for name, count in steps.items() if count > (8_000 if "old" in name else 1_500)} == {}
+
+
+@pytest.mark.parametrize("few_events", [0, 1_000])
+@pytest.mark.parametrize("seed", range(4))
+def test_past_ranges_of_binary_keys_match_model(seed: int, few_events: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(mvcc_reads, "_FEW_EVENTS", few_events)
+    chance, world = random.Random(seed), with_history()
+    states: dict[int, dict[bytes, bytes]] = {}
+    state: dict[bytes, bytes] = {}
+    for step in range(150):
+        key, end = draw_range(chance)
+        if chance.random() < 0.1:
+            world.run(KvChange(DeleteRange(*range_of(key, end))))
+            state = {one: state[one] for one in state.keys() - within(set(state), key, end)}
+        else:
+            key = chance.choice([key, *list(state)[:1], draw(chance)])
+            put_all(world, [key], b"%d" % step)
+            state = state | {key: b"%d" % step}
+        states[world.get(KvOutcome, KvRead(ReadRange("a"))).revision] = state
+
+        key, end = draw_range(chance)
+        revision, limit, descending = chance.choice(list(states)), chance.choice([0, 2]), chance.random() < 0.3
+        past, (first, last) = states[revision], range_of(key, end)
+        expected = [(one, past[one]) for one in within(set(past), key, end)][:: -1 if descending else 1]
+        result = read(world, ReadRange(first, last, revision=revision, limit=limit, descending=descending))
+        assert [(bytes_of(pair.key), pair.value) for pair in result.pairs] == expected[: limit or None]
+        assert (result.count, result.more) == (len(expected), 0 < limit < len(expected))
+
+        values = [state[one] for one in within(set(state), key, end)]
+        chosen = world.get(KvOutcome, KvRead(Choice((Compare(first, "value", ">", value=b"2", end=last),)))).result
+        assert chosen == Chosen(bool(values) and min(values) > b"2")
+
+
+def test_watch_of_binary_range_waits_for_its_own_prefix() -> None:
+    chance, world = random.Random(2), with_history()
+    assert world.machine.topics(ListKvEvents(*range_of(b"dir\0", b"dir\1")))[0] == (KV_PREFIX, text_of(b"dir\0"))
+    keys = {draw(chance) for _ in range(500)}
+    for _ in range(500):
+        key, end = draw_range(chance)
+        _, prefix = world.machine.topics(ListKvEvents(*range_of(key, end)))[0]
+        assert all(
+            text_of(one).startswith(prefix) for one in within(keys | {key, key + b"\x80", key + b"\xa9"}, key, end)
+        )
+
+
+@pytest.mark.parametrize(("level", "lost"), [(10, 1), (11, 0)])
+def test_revision_stays_readable_when_only_its_own_events_expire(level: int, lost: int) -> None:
+    world = with_history(level=level)
+    put_all(world, [b"%03d" % number for number in range(255)])
+    revision = world.index
+    world.time += 3_600 * SECOND
+    put_all(world, [b"later"])
+    oldest = world.get(HistoryInfo, GetHistory()).compacted
+    assert oldest == revision + lost
+    assert read(world, ReadRange("", "", revision=oldest, count_only=True)).count == 255 + lost
+
+
+@pytest.mark.parametrize("function", [byte_range, common_prefix, longest_prefix])
+def test_long_bounds_are_not_retained(function: Callable[[str, str], object]) -> None:
+    key = "k" * 5_000
+    references = sys.getrefcount(key)
+    function(key, "l")
+    assert sys.getrefcount(key) == references
+
+
+def test_state_file_without_byte_order_indexes_is_migrated(tmp_path: Path) -> None:
+    """Earlier versions and plain SQLite tools can still write and verify the file afterwards."""
+    path, keys = str(tmp_path / "state.db"), [b"a\0b", b"a/text", b"a\x80", "aé".encode(), b"a\xff"]
+    world = with_history(path)
+    put_all(world, keys)
+    digest = world.machine.digest
+    world.close()
+    with closing(sqlite3.connect(path, isolation_level=None)) as plain:
+        for index in ("kv_by_bytes", "restored_kv_by_bytes", "key_events_by_bytes"):
+            plain.execute(f"DROP INDEX {index}")
+    world = World(path)
+    assert world.machine.digest == digest
+    assert [bytes_of(pair.key) for pair in read(world, ReadRange("a", "b")).pairs] == keys
+    world.close()
+    with closing(sqlite3.connect(path, isolation_level=None)) as plain:
+        assert plain.execute("SELECT 1 FROM sqlite_schema WHERE name = 'kv_by_bytes'").fetchall()
+        assert plain.execute("SELECT typeof(key) FROM kv WHERE key = 'a/text'").fetchall() == [("text",)]
+        plain.execute("UPDATE kv SET key = key || 'x'")
+        assert plain.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
+
+
+def test_page_of_long_keys_fits_in_a_frame() -> None:
+    world = with_history()
+    put_all(world, [b"%02048d" % number for number in range(600)])
+    result = read(world, ReadRange("", "", keys_only=True))
+    assert result.cut
+    assert sum(len(pair.key) for pair in result.pairs) <= 1 << 20
+
+
+def test_keys_only_page_reads_a_bounded_amount_of_values() -> None:
+    world = with_history()
+    put_all(world, [b"%02d" % number for number in range(20)], bytes(1 << 20))
+    result = read(world, ReadRange("", "", keys_only=True))
+    assert (len(result.pairs), result.cut, result.count) == (15, True, 20)
+    rest = read(world, ReadRange("", "", skip=15, limit=3))
+    assert ([pair.key for pair in rest.pairs], rest.cut) == (["15"], True)

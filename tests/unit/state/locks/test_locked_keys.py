@@ -1,0 +1,134 @@
+"""Keys that a session holds through Consul's API are listed like locks, and an operator can free them."""
+
+import pytest
+
+from coordd.access.authorizer import ALLOW_ALL, Authorizer
+from coordd.access.rules import parse_rules
+from coordd.messages.command import (
+    CreateSession,
+    DestroySession,
+    ForceLockRelease,
+    KvDelete,
+    KvPut,
+    LockAcquire,
+    RaiseFeatureLevel,
+    Register,
+)
+from coordd.messages.keyspace import KvChange, Put, SetHistory, lease_session
+from coordd.messages.pages import next_page
+from coordd.messages.query import ListLocks, LockInfo, Locks
+from coordd.state import pages
+from tests.unit.state.world import World
+
+
+@pytest.fixture
+def held(world: World) -> World:
+    """`app/leader` is held by the session "consul" on n1, and the lock `job` by "ours"."""
+    world.done(RaiseFeatureLevel(world.term, 7))
+    world.done(Register("n1", "10.0.0.1"))
+    world.done(CreateSession("consul", "n1", "web-1", ttl_ms=10_000, node_checks=()))
+    world.session("ours")
+    world.done(KvPut("app/leader", b"web-1", acquire="consul"))
+    world.grant(LockAcquire("job", "ours"))
+    return world
+
+
+ALL = ListLocks(keys=True)
+
+
+def listed(world: World, query: ListLocks = ALL, authorizer: Authorizer = ALLOW_ALL) -> list[LockInfo]:
+    return list(world.get(Locks, query, authorizer).locks)
+
+
+def rights(text: str) -> Authorizer:
+    return Authorizer([parse_rules(text)])
+
+
+def test_keys_of_locks_and_leases_are_not_listed(held: World) -> None:
+    held.done(KvPut("old/.lock", b"", acquire="consul"))
+    held.done(SetHistory(first_use=True))
+    held.session(lease_session("7"))
+    held.run(KvChange(Put("of/etcd", b"", lease_session("7"))))
+    held.done(KvPut("free", b"", acquire="consul"))
+    held.done(KvPut("free", b"", release="consul"))
+    assert [(one.name, one.key) for one in listed(held)] == [("job", False), ("old", False), ("app/leader", True)]
+    assert listed(held, ListLocks("of/etcd", keys=True)) == []
+
+
+def test_a_token_sees_the_keys_and_sessions_that_it_may_read(held: World) -> None:
+    held.done(KvPut("secret", b"", acquire="consul"))
+    (key,) = listed(held, authorizer=rights('{"key_prefix": {"app/": "read"}}'))
+    assert (key.name, key.session_name, key.session_node) == ("app/leader", "", "")
+    (key,) = listed(held, authorizer=rights('{"key": {"app/leader": "read"}, "session": {"n1": "read"}}'))
+    assert (key.session_name, key.session_node) == ("web-1", "n1")
+    assert not listed(held, ListLocks("secret", keys=True), rights('{"key_prefix": {"app/": "read"}}'))
+    asked = held.ask(ListLocks(keys=True), rights('{"lock_prefix": {"": "read"}}'))
+    assert asked.filtered
+    assert not held.ask(ListLocks(), rights('{"lock_prefix": {"": "read"}}')).filtered
+
+
+def test_pages_go_on_from_locks_to_keys(held: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pages, "MOST_LOCKS", 2)
+    for name in ("zz", "b", "c"):
+        held.grant(LockAcquire(name, "ours"))
+        held.done(KvPut(name, b"", acquire="consul"))
+    query, names, count = ListLocks(keys=True, after=""), list[str](), 0
+    while True:
+        found = held.get(Locks, query)
+        assert len(found.locks) <= 2
+        names += [one.name for one in found.locks]
+        count += 1
+        if (following := next_page(query, found)) is None:
+            break
+        assert isinstance(following, ListLocks)
+        query = following
+    assert names == ["b", "c", "job", "zz", "app/leader", "b", "c", "zz"]
+    assert count == 5  # the last one is empty
+    assert names == [one.name for one in listed(held)]
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        KvPut("app/leader", b"", release="consul"),
+        KvDelete("app/leader"),
+        DestroySession("consul"),
+        KvPut("app/other", b"", acquire="consul"),
+    ],
+    ids=lambda change: type(change).__name__,
+)
+def test_who_waits_for_the_list_is_woken_when_a_key_changes_hands(held: World, change: KvPut) -> None:
+    before = held.ask(ListLocks(keys=True)).index
+    held.done(KvPut("app/leader", b"still web-1"))
+    held.done(KvPut("other", b""))
+    assert held.ask(ListLocks(keys=True)).index == before
+    held.done(change)
+    assert held.ask(ListLocks(keys=True)).index == held.index
+    assert ("locked-keys",) in held.machine.changes
+
+
+def test_an_operator_frees_a_key_and_its_holder_must_notice_first(held: World) -> None:
+    held.done(ForceLockRelease("app/leader", "it hangs", of_key=True))
+    assert [one.name for one in listed(held)] == ["job"]
+    held.failed(KvPut("app/leader", b"", acquire="consul"))  # the session has ended
+    held.refused(KvPut("app/leader", b"", acquire="ours"))
+    held.time += 21 * 10**9  # twice its TTL, as Consul's clients may take so long
+    held.done(KvPut("app/leader", b"", acquire="ours"))
+
+
+def test_what_is_no_locked_key_is_not_freed(held: World) -> None:
+    held.done(KvPut("plain", b""))
+    for name in ("plain", "missing", "job", "job/.lock"):
+        held.refused(ForceLockRelease(name, "why", of_key=True))
+    held.refused(ForceLockRelease("app/leader", "why"))  # there is no lock of this name
+    held.refused(ForceLockRelease("app/leader", "why", token=7, of_key=True))
+    held.failed(ForceLockRelease("app/leader", "", of_key=True))
+
+
+def test_the_list_reads_no_other_keys(held: World) -> None:
+    from coordd.state.file.indexes import LOCKED_KEY
+
+    plan = held.machine._connection.execute(
+        f"EXPLAIN QUERY PLAN SELECT key FROM kv WHERE key >= ? AND {LOCKED_KEY} ORDER BY key LIMIT 9", ("",)
+    ).fetchall()
+    assert "kv_locked" in str(plan), plan

@@ -1,0 +1,91 @@
+"""Random requests for the same locks by all kinds of clients. Those of etcd look at the keys beneath a lock's name alone: whose key
+is the oldest has the lock. So nobody else may have it then, or count on it still. From level 6 on nobody is overtaken."""
+
+import random
+
+import pytest
+
+from coordd.access.authorizer import ALLOW_ALL
+from coordd.messages import command as c
+from coordd.messages.archive import ArchiveInfo, BeginRestore, ClearRestore, FinishRestore
+from coordd.messages.keyspace import KvChange, Put, SetHistory, lease_session
+from coordd.messages.query import KvList, KvPair, KvPairs
+from coordd.state.machine import Machine
+from tests.unit.state.locks.test_random_locks import LIMITS, command, delayed, locks
+from tests.unit.state.test_properties import seeded
+from tests.unit.state.world import SECOND, entry
+
+STEPS = 3_000
+NAMES, LEASES = "abc", "123"
+
+
+def draw(chance: random.Random, tokens: dict[str, int]) -> c.Command:
+    name, number = chance.choice(NAMES), chance.choice(LEASES)
+    lease = lease_session(number)
+    return chance.choice(
+        [
+            *3 * [command(chance, tokens)],
+            *2 * [KvChange(Put(f"{name}/{number}", b"", lease))],
+            c.KvDelete(f"{name}/{number}"),
+            c.CreateSession(lease, "", ttl_ms=5_000, lock_delay_ms=0, behavior="delete", node_checks=()),
+            chance.choice([c.DestroySession(lease), c.ForceLockRelease(name, "why")]),
+        ]
+    )
+
+
+def oldest(machine: Machine, name: str) -> KvPair | None:
+    value = machine.query(KvList(f"{name}/"), ALLOW_ALL).value
+    assert isinstance(value, KvPairs)
+    return min(value.pairs, key=lambda pair: pair.create_index, default=None)
+
+
+def queue(machine: Machine, name: str, time: int) -> dict[str, int]:
+    """Who waits for the lock, with the index of the request. Who has it shared and wants it alone goes before all others."""
+    sql = "SELECT session, sequence FROM lock_waiters WHERE name = ? AND sequence > 0 AND deadline > ?"
+    value = machine.query(KvList(f"{name}/"), ALLOW_ALL).value
+    assert isinstance(value, KvPairs)
+    claims = {pair.session: pair.create_index for pair in value.pairs if pair.session and pair.key != f"{name}/.lock"}
+    return {**claims, **dict(machine._connection.execute(sql, (name, time)))}
+
+
+def judge(held: set[str], before: dict[str, int], after: dict[str, int], holders: list[str]) -> None:
+    """`before`, `after`: the queue."""
+    for session in set(holders) - held:
+        came = before.get(session, 1 << 62)
+        overtaken = [one for one, index in before.items() if after.get(one) == index < came and one not in holders]
+        assert not overtaken, (session, before, after)
+
+
+@pytest.mark.parametrize("level", [5, 6])
+def test_who_has_the_oldest_key_has_the_lock_alone(level: int) -> None:
+    chance, time, claims = seeded(), SECOND, 0
+    machine, tokens = Machine.open(":memory:", limits=LIMITS), dict[str, int]()
+    first: list[c.Command] = [c.RaiseFeatureLevel(1, level), SetHistory()]
+    restore: list[c.Command] = []
+    before = {name: (set[str](), dict[str, int]()) for name in NAMES}
+    for index in range(1, STEPS):
+        if index % 500 == 0:
+            restore = [FinishRestore("r", 0), BeginRestore("r", ArchiveInfo(0, 0, 0, 5, False)), *4 * [ClearRestore()]]
+        one = first.pop(0) if first else restore.pop() if restore else draw(chance, tokens)
+        if level >= 6 and index > 2 and not restore and chance.random() < 0.05:
+            one = c.KvDelete(f"{chance.choice(NAMES)}/.lock")
+        (applied,) = machine.apply(index, [(1, entry(one, time))])
+        assert not (isinstance(one, FinishRestore) and isinstance(applied.result, c.Failure)), applied
+        known = locks(machine)
+        for name in NAMES:
+            pair, lock = oldest(machine, name), known.get(name)
+            holders = [held.session for held in lock.holders] if lock is not None else []
+            waits = queue(machine, name, time)
+            if level >= 6 and not restore:
+                judge(*before[name], waits, holders)
+            before[name] = set(holders), waits
+            if pair is not None and pair.key != f"{name}/.lock":
+                claims += 1
+                assert holders == [pair.session], (index, one, pair, lock)
+                assert name not in delayed(machine, time), (index, one)
+            if lock is not None:
+                tokens[name] = max([tokens.get(name, 0), *(held.token for held in lock.holders)])
+        time += chance.choice([0, 0, 0, 1, 2]) * SECOND
+    assert claims > STEPS / 20
+    assert machine.verify()
+    machine.close()

@@ -1,0 +1,515 @@
+"""Shared locks, counting locks and several at once: who is granted what, in which order, under which token."""
+
+import pytest
+
+from coordd.access.authorizer import Authorizer
+from coordd.access.rules import parse_rules
+from coordd.messages.command import (
+    AcquireLocks,
+    CommandResult,
+    DestroySession,
+    Done,
+    ExpireClients,
+    ExpireSessions,
+    Fence,
+    KvDelete,
+    KvPut,
+    LockAcquire,
+    LockCancel,
+    LockRelease,
+    RaiseFeatureLevel,
+    ReleaseLocks,
+)
+from coordd.messages.lock import (
+    MOST_LOCKS,
+    AcquiredLocks,
+    GetLockGraph,
+    ListSessionLocks,
+    LockGraph,
+    LockHolder,
+    LockUser,
+    LockWait,
+    PastHolder,
+    SessionLock,
+    SessionLocks,
+    WantedLock,
+)
+from coordd.messages.query import KvGet, KvPairs, ListLocks, LockInfo, Locks, LockWaiter
+from coordd.state.limits import Limits
+from coordd.state.locks import deadlock as lock_graph
+from tests.unit.state.world import SECOND, World
+
+WAIT = 60_000
+ME, NOBODY = LockUser("host", "me", 7, "test"), LockUser()
+SEMAPHORE_FLAGS = 0xE0F69A2BAA414DE0
+
+
+def raised(world: World, sessions: int = 6, **given: int) -> World:
+    world.done(RaiseFeatureLevel(world.term, 5))
+    for number in range(1, sessions + 1):
+        world.session(f"s{number}", **{"lock_delay_ms": 0, **given})
+    return world
+
+
+@pytest.fixture
+def many(world: World) -> World:
+    """At level 5, with sessions s1 to s6 without a lock delay."""
+    return raised(world)
+
+
+def ask(session: str, *locks: str, wait: int = WAIT, user: LockUser = NOBODY, refuse: bool = False) -> AcquireLocks:
+    """`l` alone, `l+` shared, `l/3` one of three places."""
+    wanted = []
+    for lock in locks:
+        name, _, places = lock.partition("/")
+        wanted.append(WantedLock(name.removesuffix("+"), name.endswith("+"), int(places or 0)))
+    return AcquireLocks(session, tuple(wanted), wait, user, refuse)
+
+
+def take(world: World, session: str, *locks: str, wait: int = WAIT) -> AcquiredLocks:
+    result = world.run(ask(session, *locks, wait=wait))
+    assert isinstance(result, AcquiredLocks), result
+    return result
+
+
+def info(world: World, name: str = "l") -> LockInfo | None:
+    value = world.get(Locks, ListLocks(name))
+    return value.locks[0] if value.locks else None
+
+
+def holders(world: World, name: str = "l") -> dict[str, int]:
+    found = info(world, name)
+    return {one.session: one.token for one in found.holders} if found is not None else {}
+
+
+def queued(world: World, name: str = "l") -> list[str]:
+    found = info(world, name)
+    return [one.session for one in found.waiters] if found is not None else []
+
+
+def of(world: World, session: str) -> SessionLocks:
+    return world.get(SessionLocks, ListSessionLocks(session))
+
+
+def release(world: World, session: str, *names: str) -> CommandResult:
+    return world.run(ReleaseLocks(session, names or ("l",)))
+
+
+# --- shared ------------------------------------------------------------------------------------------------------------
+
+
+def test_tokens_rise_also_where_one_entry_makes_many_grants() -> None:
+    many = raised(World(limits=Limits(past_holders_of_one_lock=1, lock_holders=1)))
+    take(many, "s1", "l")
+    for session in ("s2", "s3", "s4"):
+        take(many, session, "l+")
+    release(many, "s1")
+    group = holders(many)
+    assert sorted(group.values()) == [many.index, many.index + 1, many.index + 2]
+    many.done(ExpireSessions(many.term, tuple((one, index) for one, index in created(many) if one in group)))
+    assert info(many) is None
+    later = take(many, "s5", "l").token
+    assert later > max(group.values()), "although this entry's index is lower"
+
+
+def test_a_token_is_not_given_again_by_the_entry_whose_number_it_has() -> None:
+    """From level 6 on, where so many hold locks that past holders are forgotten at once."""
+    world = raised(World(limits=Limits(lock_holders=1)))
+    world.done(RaiseFeatureLevel(world.term, 6))
+    take(world, "s6", "other")
+    for session, lock in (("s1", "l"), ("s2", "l+"), ("s3", "l+"), ("s4", "l")):
+        take(world, session, lock)
+    release(world, "s1")
+    before = holders(world)
+    world.done(ExpireSessions(world.term, tuple((one, index) for one, index in created(world) if one in before)))
+    assert holders(world)["s4"] > max(before.values())
+
+
+def created(world: World) -> list[tuple[str, int]]:
+    return [(one.id, one.create_index) for one in world.machine.sessions_alive()]
+
+
+def test_each_holder_writes_under_its_own_token(many: World) -> None:
+    one, two = take(many, "s1", "l+").token, take(many, "s2", "l+").token
+    for token in (one, two):
+        many.done(KvPut("k", b"", fence=Fence("l", token)))
+    release(many, "s1")
+    many.failed(KvPut("k", b"", fence=Fence("l", one)), "conflict")
+    many.done(KvDelete("k", fence=Fence("l", two)))
+    many.refused(LockRelease("l", one))
+
+
+def test_upgrade_waits_for_the_other_readers_and_goes_before_the_queue(many: World) -> None:
+    one = take(many, "s1", "l+").token
+    take(many, "s2", "l+")
+    take(many, "s3", "l")
+    asked = take(many, "s1", "l")
+    assert (asked.tokens, asked.position, asked.holder) == ((), 1, "s2")
+    assert queued(many) == ["s1", "s3"]
+    assert of(many, "s1") == SessionLocks((SessionLock("l", one, shared=True),), (SessionLock("l", 0, position=1),)), (
+        "it shares the lock meanwhile"
+    )
+    assert many.failed(ask("s2", "l"), "conflict").startswith("another session")
+    release(many, "s2")
+    assert holders(many) == {"s1": many.index}
+    many.refused(LockRelease("l", one))
+    assert take(many, "s1", "l").token == many.index - 2, "asked again"
+    release(many, "s1")
+    assert list(holders(many)) == ["s3"]
+
+
+def test_an_upgrade_without_others_is_granted_at_once(many: World) -> None:
+    take(many, "s1", "l+")
+    assert take(many, "s1", "l", wait=0).token == many.index
+    assert holders(many) == {"s1": many.index}
+    found = info(many)
+    assert found is not None
+    assert found.holders[0].shared is False
+
+
+def test_an_upgrade_whose_deadline_has_passed_unnoticed_is_forgotten_when_asked_again() -> None:
+    """One command notes a bounded number of deadlines."""
+    world = raised(World(limits=Limits(portion=1)))
+    take(world, "s1", "l+")
+    take(world, "s2", "l+")
+    take(world, "s3", "a")
+    for session, lock in (("s4", "a"), ("s5", "a"), ("s1", "l")):
+        world.run(ask(session, lock, wait=1_000))
+    world.time += 2 * SECOND
+    release(world, "s2")
+    assert take(world, "s1", "l").token == world.index
+    assert queued(world) == []
+
+
+def test_a_lock_that_was_taken_before_the_level_can_be_shared_then(world: World) -> None:
+    token = world.run(LockAcquire("l", world.session("old"))).token  # type: ignore[union-attr]
+    world.session("waits")
+    world.run(LockAcquire("l", "waits", WAIT))
+    raised(world)
+    assert info(world) == LockInfo(
+        "l",
+        "old",
+        token,
+        (LockWaiter("waits", world.time + 60 * SECOND),),
+        0,
+        holders=(LockHolder("old", token, False, LockUser(), 0),),
+    )
+    take(world, "s1", "l+")
+    take(world, "old", "l+")
+    assert holders(world) == {"old": token}
+    release(world, "old")
+    assert list(holders(world)) == ["waits"]
+
+
+# --- places ------------------------------------------------------------------------------------------------------------
+
+
+def test_everybody_says_the_same_number_of_places(many: World) -> None:
+    take(many, "s1", "l/2")
+    assert "has 2 places" in many.failed(ask("s2", "l/3"), "conflict")
+    assert "has 2 places" in many.failed(ask("s2", "l+"), "conflict")
+    assert "has 2 places" in many.failed(LockAcquire("l", "s2"), "conflict")
+    release(many, "s1")
+    take(many, "s1", "l")
+    assert "has no places" in many.failed(ask("s2", "l/3"), "conflict")
+    take(many, "s2", "m")
+    take(many, "s3", "n/4", "m")
+    assert "has 4 places" in many.failed(ask("s4", "n/3"), "conflict"), "a waiter has said so"
+
+
+# --- several at once ---------------------------------------------------------------------------------------------------
+
+
+def test_all_or_none(many: World) -> None:
+    take(many, "s1", "b")
+    assert take(many, "s2", "a", "b", "c", wait=0) == AcquiredLocks(many.index, holder="s1", lock="b")
+    assert info(many, "a") is None
+    assert take(many, "s2", "a", "b", "c").position == 1
+    assert (queued(many, "a"), queued(many, "b"), queued(many, "c")) == (["s2"], ["s2"], ["s2"])
+    assert take(many, "s3", "a", wait=0).lock == "a", "nobody overtakes"
+    release(many, "s1", "b")
+    token = many.index
+    assert [holders(many, name) for name in "abc"] == [{"s2": token}] * 3
+    assert take(many, "s2", "c", "b", "a").tokens == (token,) * 3
+    assert release(many, "s2", "a", "b", "c") == Done(many.index)
+    assert many.value(ListLocks()) == Locks(())
+
+
+def test_whoever_gets_several_locks_makes_way_in_several_queues(many: World) -> None:
+    take(many, "s1", "a")
+    take(many, "s2", "a+", "b+")
+    take(many, "s3", "b+")
+    take(many, "s4", "b+", "a+")
+    assert queued(many, "b") == ["s2", "s3", "s4"]
+    release(many, "s1", "a")
+    assert list(holders(many, "b")) == ["s2", "s3", "s4"]
+    assert list(holders(many, "a")) == ["s2", "s4"]
+
+
+def test_leaving_one_queue_leaves_all(many: World) -> None:
+    take(many, "s1", "a", "b")
+    take(many, "s2", "a", "b")
+    many.done(LockCancel("b", "s2"))
+    assert (queued(many, "a"), queued(many, "b")) == ([], [])
+    take(many, "s2", "a", "b")
+    assert take(many, "s2", "b", "a", wait=0).position == 0
+    assert queued(many, "a") == []
+    many.run(ask("s2", "a", "b", wait=1_000))
+    many.time += 2 * SECOND
+    many.done(ExpireClients(many.term, ()))
+    assert (queued(many, "a"), queued(many, "b")) == ([], [])
+    assert release(many, "s2", "a") == Done(many.index, ok=False)
+
+
+def test_a_request_that_crosses_another_one_of_its_session_is_refused(many: World) -> None:
+    take(many, "s1", "a")
+    many.failed(ask("s1", "a", "b"), "conflict")
+    many.failed(ask("s1", "a+", "b"), "conflict")
+    take(many, "s2", "a")
+    many.failed(ask("s2", "a", "b"), "conflict")
+    many.failed(ask("s2", "a+"), "conflict")
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        ask("s1"),
+        ask("s1", "a", "a"),
+        ask("s1", *(f"l{number}" for number in range(MOST_LOCKS + 1))),
+        ask("s1", "x" * 129),
+        ask("nobody", "a"),
+        ask("s1", "a", wait=-1),
+        ask("s1", "a+/3"),
+        ask("s1", "a/5000"),
+        ask("s1", "a", user=LockUser(purpose="x" * 513)),
+        ask("s1", "a", user=LockUser(host="x" * 129)),
+        ReleaseLocks("s1", ("a",) * (MOST_LOCKS + 1)),
+    ],
+    ids=lambda command: repr(command)[:60],
+)
+def test_requests_that_make_no_sense(many: World, command: AcquireLocks | ReleaseLocks) -> None:
+    many.failed(command)
+
+
+def test_queues_and_sessions_are_bounded() -> None:
+    world = raised(World(limits=Limits(waiters_for_one_lock=1, held_by_one_session=3, holders_of_one_lock=2)))
+    take(world, "s1", "a+", "b+")
+    world.failed(ask("s1", "c", "d"), "busy")
+    take(world, "s1", "c")
+    world.failed(ask("s1", "d"), "busy")
+    take(world, "s2", "a+")
+    assert "2 sessions share" in world.failed(ask("s3", "a+"), "busy")
+    take(world, "s3", "a")
+    assert "1 sessions wait" in world.failed(ask("s4", "d", "a"), "busy")
+
+
+# --- the end of a session ----------------------------------------------------------------------------------------------
+
+
+def test_the_delay_of_an_ended_session_keeps_out_the_next_one_of_its_id(world: World) -> None:
+    raised(world, lock_delay_ms=5_000)
+    world.done(RaiseFeatureLevel(world.term, 6))
+    take(world, "s1", "l/2")
+    take(world, "s2", "l/2")
+    world.done(DestroySession("s1"))
+    world.session("s1", lock_delay_ms=0)
+    take(world, "s1", "l/2")
+    take(world, "s3", "l/2")
+    world.done(DestroySession("s3"))
+    assert list(holders(world)) == ["s2"]
+    world.time += 5 * SECOND
+    world.done(ExpireClients(world.term, ()))
+    assert list(holders(world)) == ["s2", "s1"]
+
+
+def test_a_session_that_ends_leaves_all_queues_and_locks(many: World) -> None:
+    take(many, "s1", "a+", "b")
+    take(many, "s2", "a+")
+    take(many, "s3", "b", "c")
+    take(many, "s2", "a")
+    for session in ("s2", "s3", "s1"):
+        many.done(DestroySession(session))
+    assert many.value(ListLocks()) == Locks(())
+    assert many.machine.row_counts["lock_requests"] == 0
+
+
+# --- Consul's clients --------------------------------------------------------------------------------------------------
+
+
+def test_consuls_clients_are_kept_out_of_a_lock_that_several_hold(many: World) -> None:
+    take(many, "s1", "l+")
+    take(many, "s2", "l+")
+    pairs = many.get(KvPairs, KvGet("l/.lock"))
+    assert (pairs.pairs[0].session, pairs.pairs[0].flags) == ("", 0x2DDCCBC058A50C18)
+    many.refused(KvPut("l/.lock", b"", acquire="s3"))
+    release(many, "s1")
+    many.refused(KvPut("l/.lock", b"", acquire="s3"))
+    release(many, "s2")
+    assert many.value(KvGet("l/.lock")) == KvPairs(())
+    many.done(KvPut("l/.lock", b"", acquire="s3"))
+    assert take(many, "s1", "l+").position == 1
+    many.done(KvDelete("l/.lock"))
+    assert list(holders(many)) == ["s1"]
+
+
+def test_a_lock_that_was_taken_by_its_key_can_be_given_back_as_a_lock(many: World) -> None:
+    many.done(KvPut("b/.lock", b"who", acquire="s1"))
+    take(many, "s2", "a", "b+")
+    release(many, "s1", "b")
+    assert list(holders(many, "b")) == ["s2"]
+    pairs = many.get(KvPairs, KvGet("b/.lock"))
+    assert pairs.pairs[0].session == "", "it would take the lock again"
+
+
+def test_a_semaphore_of_consuls_clients_is_no_counting_lock(many: World) -> None:
+    many.done(KvPut("l/.lock", b"{}", SEMAPHORE_FLAGS))
+    many.failed(ask("s1", "l/3"), "conflict")
+
+
+def test_a_key_that_is_taken_holds_up_a_request_for_several_locks(many: World) -> None:
+    many.done(KvPut("b/.lock", b"", acquire="s1"))
+    take(many, "s2", "a", "b")
+    many.refused(KvPut("a/.lock", b"", acquire="s3"))
+    many.done(KvPut("b/.lock", b"", release="s1"))
+    assert [list(holders(many, name)) for name in "ab"] == [["s2"], ["s2"]]
+
+
+# --- what is told ------------------------------------------------------------------------------------------------------
+
+
+def test_a_session_is_woken_by_its_own_locks_alone(many: World) -> None:
+    take(many, "s1", "l")
+    take(many, "s2", "l")
+    take(many, "s3", "l")
+    topic = ("session-locks", "s3")
+    release(many, "s1")
+    assert ("session-locks", "s2") in many.machine.changes
+    assert topic not in many.machine.changes
+    assert of(many, "s3").waiting == (SessionLock("l", 0, position=1),)
+    release(many, "s2")
+    assert topic in many.machine.changes
+    assert of(many, "s3") == SessionLocks((SessionLock("l", many.index),))
+
+
+def test_who_holds_waits_and_held(many: World) -> None:
+    since = many.time
+    many.run(ask("s1", "l+", user=ME))
+    token = many.index
+    many.time += SECOND
+    many.run(ask("s2", "l", user=ME))
+    assert info(many) == LockInfo(
+        "l",
+        "s1",
+        token,
+        (LockWaiter("s2", many.time + 60 * SECOND, False, ME, many.time),),
+        0,
+        holders=(LockHolder("s1", token, True, ME, since),),
+    )
+    release(many, "s1")
+    many.done(DestroySession("s2"))
+    assert info(many) is None
+    value = many.get(Locks, ListLocks("l", past=True))
+    (found,) = value.locks
+    assert found.past == (
+        PastHolder(LockHolder("s2", token + 2, False, ME, many.time), many.time, "session ended"),
+        PastHolder(LockHolder("s1", token, True, ME, since), many.time, "released"),
+    )
+    assert many.value(ListLocks("other", past=True)) == Locks(())
+
+
+def test_few_past_holders_are_kept() -> None:
+    world = raised(World(limits=Limits(past_holders_of_one_lock=2, lock_holders=5)))
+    for name in ("a", "b", "c"):
+        for session in ("s1", "s2", "s3"):
+            take(world, session, name)
+            release(world, session, name)
+    value = world.get(Locks, ListLocks("c", past=True))
+    assert [one.holder.session for one in value.locks[0].past] == ["s3", "s2"]
+    assert world.machine.row_counts["lock_grants"] <= 5
+    assert world.value(ListLocks("a", past=True)) == Locks(())
+    assert world.machine.verify()
+
+
+# --- who waits for whom ------------------------------------------------------------------------------------------------
+
+
+def graph(world: World, prefix: str = "") -> LockGraph:
+    return world.get(LockGraph, GetLockGraph(prefix))
+
+
+def test_the_graph_names_holders_the_one_before_and_circles(many: World) -> None:
+    take(many, "s1", "a")
+    take(many, "s2", "b+")
+    take(many, "s3", "b+")
+    take(many, "s4", "a", "b")
+    take(many, "s2", "a+")
+    take(many, "s1", "b+")
+    assert graph(many) == LockGraph(
+        (
+            LockWait("a", "s4", ("s1",)),
+            LockWait("a", "s2", ("s1", "s4")),
+            LockWait("b", "s4", ("s2", "s3")),
+            LockWait("b", "s1", ("s4",)),
+        ),
+        (("s1", "s2", "s4"),),
+    )
+    only_b = Authorizer([parse_rules('{"lock": {"b": "read"}}')])
+    assert {one.name for one in many.value(GetLockGraph(), only_b).waits} == {"b"}  # type: ignore[union-attr]
+    assert graph(many, "a") == LockGraph((LockWait("a", "s4", ("s1",)), LockWait("a", "s2", ("s1", "s4"))))
+
+
+def test_a_long_graph_says_that_it_is_not_all(many: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    take(many, "s1", "a+")
+    take(many, "s2", "a+")
+    take(many, "s3", "a")
+    take(many, "s4", "a")
+    monkeypatch.setattr(lock_graph, "_MOST_WAITS", 1)
+    assert graph(many) == LockGraph((LockWait("a", "s3", ("s1", "s2")),), partial=True)
+    monkeypatch.setattr(lock_graph, "_MOST_WAITS", 9)
+    monkeypatch.setattr(lock_graph, "_MOST_HOLDERS", 1)
+    assert graph(many).partial
+
+
+def test_a_wait_that_would_close_a_circle_is_refused_if_asked_for(many: World) -> None:
+    take(many, "s1", "a")
+    take(many, "s2", "b")
+    take(many, "s3", "c")
+    assert isinstance(many.run(ask("s1", "b", refuse=True)), AcquiredLocks), "nobody waits for it"
+    assert isinstance(many.run(ask("s2", "c", refuse=True)), AcquiredLocks)
+    assert "circle" in many.failed(ask("s3", "a", refuse=True), "conflict")
+    assert isinstance(many.run(ask("s4", "a", refuse=True)), AcquiredLocks), "it holds nothing"
+    release(many, "s4", "a")
+    take(many, "s3", "a")
+    assert graph(many).circles == (("s1", "s2", "s3"),)
+
+
+def test_a_circle_may_go_through_somebody_who_waits_for_several_locks(many: World) -> None:
+    take(many, "s1", "b")
+    take(many, "s2", "a", "b")
+    assert "circle" in many.failed(ask("s1", "a", refuse=True), "conflict")
+
+
+def test_a_circle_of_others_neither_refuses_a_wait_nor_holds_up_the_search(many: World) -> None:
+    take(many, "s1", "a")
+    take(many, "s2", "b")
+    take(many, "s1", "b")
+    take(many, "s2", "a")
+    take(many, "s3", "c")  # of who holds nothing no circle is looked for
+    assert isinstance(many.run(ask("s3", "a", refuse=True)), AcquiredLocks)
+
+
+def test_where_too_many_wait_it_is_not_known_whether_there_is_a_circle(
+    many: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(lock_graph, "_MOST_SESSIONS", 2)
+    take(many, "s1", "a")
+    take(many, "s5", "b")
+    for session in ("s2", "s3", "s4"):
+        take(many, session, "a")
+    many.failed(ask("s5", "a", refuse=True), "busy")
+
+
+def test_circles_of_a_graph() -> None:
+    edges = {"a": ["b"], "b": ["c", "d"], "c": ["a"], "d": ["e"], "e": ["d", "f"], "g": ["a", "e"]}
+    assert lock_graph.circles(edges) == [("a", "b", "c"), ("d", "e")]
+    assert lock_graph.circles({str(n): [str(n + 1)] for n in range(5_000)}) == []

@@ -1,0 +1,94 @@
+"""Ids of services and checks in another case of letters than the catalog has."""
+
+import pytest
+
+from coordd.access.authorizer import ALLOW_ALL
+from coordd.messages import levels
+from coordd.messages.command import (
+    CheckDefinition,
+    CheckDetails,
+    Deregister,
+    Expect,
+    KvPut,
+    LaterFields,
+    Look,
+    RaiseFeatureLevel,
+    Register,
+    ServiceDefinition,
+    ServiceDetails,
+    Step,
+    Transaction,
+)
+from coordd.messages.query import ReadTransaction, Transacted
+from coordd.state.services.catalog import MOST_PARTS
+from tests.unit.state.world import World
+
+
+@pytest.fixture
+def world() -> World:
+    world = World()
+    services = tuple(ServiceDefinition(one, "web") for one in ("web-1", "WEB-2", "web-2"))
+    world.done(Register("n1", "10.1.1.1", services=services, checks=(CheckDefinition("up", "Up"),)))
+    return world
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        Register("N1", "10.1.1.1", external=True),
+        Register("n1", "10.1.1.1", services=(ServiceDefinition("WEB-1", "web"),)),
+        Register("n2", "10.1.1.1", services=(ServiceDefinition("WEB-1", "web"),), external=True),
+        Register("N1", "10.1.1.1", services=(ServiceDefinition("web-1", "web"),), external=True),
+        Register("n1", "1", checks=tuple(CheckDefinition("UP", str(n)) for n in range(MOST_PARTS + 1)), external=True),
+        Deregister("n1", "WEB-1"),
+        Deregister("N1", "web-2", external=True),
+        Deregister("N1", external=True),
+        KvPut("WEB-1", b""),
+        Transaction((Step(Expect("service", "n1", "web-1"), Deregister("n1", "web-1", external=True)),)),
+        Transaction((Step(Expect("key", "WEB-1")), Step(look=Look("node", "N1")))),
+    ],
+)
+def test_a_command_that_names_what_is_known_or_new_stays_as_it_is(world: World, command) -> None:
+    assert world.machine.known_ids(command) is command
+
+
+def test_a_registration_means_the_services_and_checks_that_are_there(world: World) -> None:
+    given = Register(
+        "N1",
+        "10.1.1.1",
+        services=(ServiceDefinition("Web-1", "web"), ServiceDefinition("New", "new")),
+        service_details=(ServiceDetails("Web-1", "kind"),),
+        checks=(
+            CheckDefinition("UP", "Up", service_id="Web-2"),
+            CheckDefinition("a", "a", service_id="new"),
+            CheckDefinition("b", "b", service_id="WEB-1"),
+            CheckDefinition("c", "c"),
+        ),
+        check_details=(CheckDetails("UP", "{}"),),
+        external=True,
+        later_fields=(LaterFields("service", "Web-1"), LaterFields("check", "UP"), LaterFields("node", "")),
+    )
+    meant = world.machine.known_ids(given)
+    assert isinstance(meant, Register)
+    assert [one.id for one in (*meant.services, *meant.service_details)] == ["web-1", "New", "web-1"]
+    assert [one.id for one in (*meant.checks, *meant.check_details)] == ["up", "a", "b", "c", "up"]
+    assert [one.service_id for one in meant.checks] == ["WEB-2", "New", "web-1", ""]
+    assert [one.id for one in meant.later_fields] == ["web-1", "up", ""]
+
+
+def test_a_service_or_check_is_removed_by_any_spelling(world: World) -> None:
+    for given, known in (
+        (Deregister("N1", "WEB-1", external=True), Deregister("N1", "web-1", external=True)),
+        (Deregister("N1", check_id="UP", external=True), Deregister("N1", check_id="up", external=True)),
+    ):
+        assert world.machine.known_ids(given) == known
+        transaction = world.machine.known_ids(Transaction((Step(change=given),)))
+        assert transaction == Transaction((Step(change=known),))
+
+
+def test_a_transaction_looks_at_them_by_any_spelling(world: World) -> None:
+    world.done(RaiseFeatureLevel(1, levels.SUPPORTED))
+    steps = (Step(Expect("service", "N1", "WEB-1", exists=True)), Step(look=Look("check", "N1", "UP")))
+    found = world.machine.query(ReadTransaction(steps), ALLOW_ALL).value
+    assert isinstance(found, Transacted)
+    assert ([one.check.id for _, one in found.checks], found.errors) == (["up"], ())

@@ -1,0 +1,649 @@
+"""Nodes, services and checks: what is stored, who is woken, what is refused."""
+
+import msgspec
+import pytest
+
+from coordd.access.authorizer import ALLOW_ALL, DENY_ALL, Authorizer
+from coordd.access.rules import Rules
+from coordd.errors import InvalidError, InvariantError
+from coordd.messages.command import (
+    AgentRun,
+    CheckDefinition,
+    CheckDetails,
+    CheckStatus,
+    Command,
+    CreateSession,
+    Deregister,
+    FieldValue,
+    LaterFields,
+    NodeStatus,
+    RaiseFeatureLevel,
+    Register,
+    ServiceDefinition,
+    ServiceDetails,
+    SetNodeStatus,
+    UpdateCoordinates,
+)
+from coordd.messages.coordinate import Coordinate
+from coordd.messages.query import (
+    Catalog,
+    Checks,
+    Coordinates,
+    Health,
+    ListChecks,
+    ListCoordinates,
+    ListNodes,
+    ListServices,
+    NodeCatalog,
+    Nodes,
+    ResolveToken,
+    ServiceHealth,
+    ServiceNames,
+)
+from coordd.state.limits import Limits
+from coordd.state.queries import is_common
+from coordd.state.topics import Topic
+from tests.unit.state.world import World, entry
+
+WEB = ServiceDefinition(
+    "web1", "web", ("a", "b"), "10.1.1.1", 80, {"v": "2"}, {"wan": ("1.1.1.1", 8080)}, 5, 0, enable_tag_override=True
+)
+ALIVE = CheckDefinition("alive", "Web answers", "passing", "web1", "ok", "notes", "http", "10s", "1s")
+DISK = CheckDefinition("disk", "Disk", "passing")
+
+
+def health(world: World, service: str = "web") -> Health:
+    return world.get(Health, ServiceHealth(service))
+
+
+def catalog(world: World, node: str = "n1") -> Catalog:
+    return world.get(Catalog, NodeCatalog(node))
+
+
+def test_the_same_registration_again_changes_nothing(world: World) -> None:
+    command = Register("n1", "10.0.0.1", "id-1", {"a": "1", "b": "2"}, {}, (WEB,), (ALIVE,))
+    world.done(command)
+    before = world.content()
+    world.done(Register("n1", "10.0.0.1", "id-1", {"b": "2", "a": "1"}, {}, (WEB,), (ALIVE,)))
+    assert world.content() == before
+    assert world.machine.changes == set()
+
+
+def test_what_is_not_named_stays(world: World) -> None:
+    world.done(Register("n1", "10.0.0.1", services=(WEB,), checks=(ALIVE, DISK)))
+    world.done(Register("n1", "10.0.0.2", meta={"x": "y"}))
+    (entry,) = health(world).entries
+    assert (entry.node.address, entry.node.create_index, entry.node.modify_index) == ("10.0.0.2", 1, 2)
+    assert len(entry.checks) == 2
+    world.done(Register("n1", "", services=(ServiceDefinition("db1", "db"),), skip_node_update=True))
+    assert catalog(world).entries[0].node == entry.node
+    assert len(catalog(world).entries[0].services) == 2
+
+
+@pytest.mark.parametrize(
+    ("command", "topics"),
+    [
+        (Register("n1", "10.9.9.9"), {("nodes",), ("node", "n1"), ("service", "web"), ("service", "db")}),
+        (
+            Register("n1", "10.0.0.1", checks=(DISK,)),
+            {("checks",), ("node", "n1"), ("service", "web"), ("service", "db")},
+        ),
+        (Register("n1", "10.0.0.1", checks=(ALIVE,)), {("checks",), ("node", "n1"), ("service", "web")}),
+        (Register("n1", "10.0.0.1", services=(WEB,)), {("services",), ("node", "n1"), ("service", "web")}),
+        (
+            Register("n1", "10.0.0.1", services=(ServiceDefinition("web1", "www"),)),
+            {("services",), ("node", "n1"), ("service", "web"), ("service", "www")},
+        ),
+        (
+            Register("n1", "10.0.0.1", services=(ServiceDefinition("web1", "web", port=81),)),
+            {("node", "n1"), ("service", "web")},
+        ),
+        (Deregister("n1", service_id="web1"), {("services",), ("node", "n1"), ("service", "web")}),
+        (Deregister("n1", check_id="nope"), set()),
+        (Deregister("n1", service_id="nope"), set()),
+        (Deregister("nope"), set()),
+        (
+            SetNodeStatus(1, (NodeStatus("n1", "critical"), NodeStatus("nope", "critical"))),
+            {("checks",), ("node", "n1"), ("service", "web"), ("service", "db")},
+        ),
+        (Register("n3", "10.0.0.3"), {("nodes",), ("node", "n3")}),
+    ],
+)
+def test_whom_a_change_wakes(world: World, command: Register | Deregister, topics: set[Topic]) -> None:
+    plain = ServiceDefinition("web1", "web")
+    world.done(Register("n1", "10.0.0.1", services=(plain, ServiceDefinition("db1", "db"))))
+    world.done(Register("n2", "10.0.0.2", services=(ServiceDefinition("cache1", "cache"),)))
+    world.done(command)
+    assert world.machine.changes == topics
+
+
+@pytest.mark.parametrize(
+    "changed", [ServiceDefinition("web1", "web", ("new",)), ServiceDefinition("web1", "www")], ids=repr
+)
+def test_a_list_of_checks_shows_names_and_tags_of_services(world: World, changed: ServiceDefinition) -> None:
+    world.done(Register("n1", "10.0.0.1", services=(ServiceDefinition("web1", "web"),), checks=(ALIVE,)))
+    before = world.ask(ListChecks())
+    world.done(Register("n1", "10.0.0.1", services=(changed,)))
+    after = world.ask(ListChecks())
+    assert after.value != before.value
+    assert (before.index, after.index) == (1, 2)
+
+
+def test_indexes_survive_removal_and_return(world: World) -> None:
+    world.done(Register("n1", "10.0.0.1", services=(WEB,)))
+    world.done(Register("n2", "10.0.0.2"))
+    world.done(Deregister("n1", service_id="web1"))
+    assert health(world).entries == ()
+    assert world.ask(ServiceHealth("web")).index == 3
+    assert world.ask(ListServices()).index == 3
+    assert world.ask(NodeCatalog("n2")).index == 2
+    world.done(Deregister("n1"))
+    assert world.ask(NodeCatalog("n1")).index == 4
+    assert world.ask(ListNodes()).index == 4
+    world.done(Register("n1", "10.0.0.1", services=(WEB,)))
+    assert world.ask(ServiceHealth("web")).index == 5
+
+
+def test_everything_on_a_node_goes_with_it(world: World) -> None:
+    world.done(Register("n1", "10.0.0.1", services=(WEB,), checks=(ALIVE, DISK)))
+    world.done(Deregister("n1"))
+    for table in ("nodes", "services", "checks"):
+        assert world.content()[table] == []
+
+
+def test_a_service_takes_its_checks_along(world: World) -> None:
+    world.done(Register("n1", "10.0.0.1", services=(WEB,), checks=(ALIVE, DISK)))
+    world.done(Deregister("n1", service_id="web1"))
+    value = world.get(Checks, ListChecks())
+    assert [check.check.id for check in value.checks] == ["disk"]
+
+
+def test_names_are_the_same_in_any_case_when_asked_for(world: World) -> None:
+    world.done(Register("Node-1", "10.0.0.1", services=(ServiceDefinition("a", "Web"), ServiceDefinition("b", "web"))))
+    assert [entry.service.service.name for entry in health(world, "WEB").entries] == ["Web", "web"]
+    assert catalog(world, "NODE-1").entries[0].node.node == "Node-1"
+    assert world.ask(ServiceHealth("wEb")).index == 1
+    world.failed(Register("node-1", "10.0.0.2"), "conflict")
+
+
+def test_checks_by_node_service_and_status(world: World) -> None:
+    world.done(Register("n1", "10.0.0.1", services=(WEB,), checks=(ALIVE, DISK)))
+    world.done(Register("n2", "10.0.0.2", checks=(CheckDefinition("disk", "Disk", "warning"),)))
+
+    def asked(query: ListChecks) -> list[tuple[str, str]]:
+        return [(check.node, check.check.id) for check in world.get(Checks, query).checks]
+
+    assert asked(ListChecks()) == [("n1", "alive"), ("n1", "disk"), ("n2", "disk")]
+    assert asked(ListChecks(node="N1")) == [("n1", "alive"), ("n1", "disk")]
+    assert asked(ListChecks(service="web")) == [("n1", "alive")]
+    assert asked(ListChecks(status="warning")) == [("n2", "disk")]
+    assert asked(ListChecks(ids=("disk", "none"))) == [("n1", "disk"), ("n2", "disk")]
+    assert asked(ListChecks(ids=("disk",), after="")) == [("n1", "disk"), ("n2", "disk")]
+    assert asked(ListChecks(output="ok")) == [("n1", "alive")]
+    with pytest.raises(InvalidError, match="up to 100 ids"):
+        asked(ListChecks(ids=("disk",) * 101))
+
+
+def test_node_status(world: World) -> None:
+    world.done(Register("n1", "10.0.0.1", services=(WEB,)))
+    world.refused(SetNodeStatus(2, (NodeStatus("n1", "passing"),)))
+    world.done(SetNodeStatus(1, (NodeStatus("n1", "passing", "Agent alive"), NodeStatus("n9", "passing"))))
+    (check,) = health(world).entries[0].checks
+    assert (check.check.id, check.check.name, check.check.output) == ("serfHealth", "Serf Health Status", "Agent alive")
+    world.done(SetNodeStatus(1, (NodeStatus("n1", "passing", "Agent alive"),)))
+    assert world.machine.changes == set()
+
+
+def test_statuses_of_nodes_in_one_command_are_bounded() -> None:
+    world = World(limits=Limits(rows_for_one_command=2))
+    for name in ("n1", "n2", "n3"):
+        world.done(Register(name, "10.0.0.1"))
+    world.failed(SetNodeStatus(1, tuple(NodeStatus(name, "passing") for name in ("n1", "n2", "n3"))))
+    world.done(SetNodeStatus(1, (NodeStatus("n1", "passing"), NodeStatus("n2", "passing"))))
+
+
+def test_which_nodes_are_alive(world: World) -> None:
+    """A node without an agent is neither alive nor dead; another check than `serfHealth` says nothing of it."""
+    world.done(Register("bare", "10.0.0.1", checks=(CheckDefinition("disk", "Disk", "critical"),)))
+    for status in (NodeStatus("dead", "critical"), NodeStatus("ill", "warning"), NodeStatus("well", "passing")):
+        world.done(Register(status.node, "10.0.0.1"))
+        world.done(SetNodeStatus(1, (status,)))
+    assert world.machine.nodes_alive() == {"bare": None, "dead": False, "ill": False, "well": True}
+
+
+def test_a_check_that_moves_to_another_service_wakes_both(world: World) -> None:
+    db = ServiceDefinition("db1", "db")
+    world.done(Register("n1", "10.0.0.1", services=(WEB, db, ServiceDefinition("x", "x")), checks=(ALIVE,)))
+    world.done(Register("n1", "10.0.0.1", checks=(msgspec.structs.replace(ALIVE, service_id="db1"),)))
+    assert world.machine.changes == {("checks",), ("node", "n1"), ("service", "web"), ("service", "db")}
+
+
+def test_an_instance_without_its_node_is_a_contradiction(world: World) -> None:
+    """No command leaves one behind; such a row can only come from damage, and is not shown as if it were healthy."""
+    world.done(Register("n1", "10.0.0.1", services=(WEB,)))
+    rows = world.machine._rows
+    rows.nodes.delete("n1")
+    with pytest.raises(InvariantError, match="n1"):
+        health(world)
+    rows.nodes.flush()
+
+
+def test_a_node_name_is_taken_over_only_from_the_dead(world: World) -> None:
+    world.done(Register("n1", "10.0.0.1", "id-1"))
+    world.done(SetNodeStatus(1, (NodeStatus("n1", "passing"),)))
+    assert "reserved" in world.failed(Register("n1", "10.0.0.2", "id-2"), "conflict")
+    world.done(SetNodeStatus(1, (NodeStatus("n1", "critical"),)))
+    world.done(Register("n1", "10.0.0.2", "id-2"))
+    assert "belongs to" in world.failed(Register("n2", "10.0.0.2", "id-2"), "conflict")
+
+
+@pytest.mark.parametrize(
+    ("command", "reason"),
+    [
+        (Register("", "10.0.0.1"), "missing node name"),
+        (Register("a b", "10.0.0.1"), "letters"),
+        (Register("n\n", "10.0.0.1"), "letters"),
+        (Register("n", ""), "missing address"),
+        (Register("n", "", skip_node_update=True), "address"),
+        (Register("n", "x\0"), "control"),
+        (Register("n", "1", services=(ServiceDefinition("a", ""),)), "missing service name"),
+        (Register("n", "1", services=(ServiceDefinition("", "a"),)), "missing service id"),
+        (Register("n", "1", services=(ServiceDefinition("a", "x\x7f"),)), "control"),
+        (Register("n", "1", services=(ServiceDefinition("a", "x" * 129),)), "longer"),
+        (Register("n", "1", services=(ServiceDefinition("a", "a", port=65536),)), "port"),
+        (Register("n", "1", services=(ServiceDefinition("a", "a", port=-1),)), "port"),
+        (Register("n", "1", services=(ServiceDefinition("a", "a", tags=("t",) * 129),)), "128 tags"),
+        (Register("n", "1", services=(ServiceDefinition("a", "a", weight_passing=1 << 64 - 1),)), "weight"),
+        (Register("n", "1", services=(ServiceDefinition("a", "a", tagged_addresses={"x": ("1", -1)}),)), "port"),
+        (Register("n", "1", checks=(CheckDefinition("", "x"),)), "missing check id"),
+        (Register("n", "1", checks=(CheckDefinition("c", "x", service_id="s"),)), "not registered"),
+        (Register("n", "1", checks=(CheckDefinition("c", "x", output="x" * 9000),)), "output"),
+        (
+            Register(
+                "n",
+                "1",
+                services=(ServiceDefinition("s", "s"),),
+                checks=(CheckDefinition("serfHealth", "x", service_id="s"),),
+            ),
+            "no check of a service",
+        ),
+        (Register("n", "1", meta={str(n): "" for n in range(129)}), "128"),
+        (Register("n", "1", services=tuple(ServiceDefinition(str(n), "s") for n in range(513))), "512 services"),
+        (
+            Register(
+                "n",
+                "1",
+                services=(ServiceDefinition("a", "a", tagged_addresses={str(n): ("", 0) for n in range(129)}),),
+            ),
+            "128 tagged addresses",
+        ),
+    ],
+)
+def test_what_can_not_be_registered(world: World, command: Register, reason: str) -> None:
+    assert reason in world.failed(command)
+
+
+@pytest.mark.parametrize(
+    ("service", "reason"),
+    [
+        (ServiceDefinition("a", "a", tags=("t" * 257,)), "tag is longer than 256"),
+        (ServiceDefinition("a", "a", tags=("t",) * 129), "128 tags"),
+        (ServiceDefinition("a" * 129, "a"), "service id is longer than 128"),
+    ],
+    ids=["one tag", "tags", "id"],
+)
+def test_there_is_more_room_from_level_3_on(world: World, service: ServiceDefinition, reason: str) -> None:
+    command = Register("n", "1", services=(service,), checks=(CheckDefinition(f"service:{service.id}", "", "passing"),))
+    assert reason in world.failed(command)
+    world.done(RaiseFeatureLevel(world.term, 3))
+    world.done(command)
+
+
+def test_a_node_without_an_agent_has_any_name_from_level_3_on(world: World) -> None:
+    command = Register("10.1.1.1:80 ü", "10.1.1.1", external=True)
+    assert "letters" in world.failed(command)
+    world.done(RaiseFeatureLevel(world.term, 3))
+    world.done(command)
+    assert "letters" in world.failed(msgspec.structs.replace(command, external=False))
+    assert "control" in world.failed(msgspec.structs.replace(command, node="a\n"))
+
+
+def test_all_tags_of_a_service_have_a_limit(world: World) -> None:
+    world.done(RaiseFeatureLevel(world.term, 3))
+    assert "65536 characters" in world.failed(
+        Register("n", "1", services=(ServiceDefinition("a", "a", tags=("t" * 8000,) * 9),))
+    )
+
+
+def test_removal_of_a_node_is_capped() -> None:
+    world = World(limits=Limits(rows_for_one_command=3))
+    world.done(Register("n1", "1", services=tuple(ServiceDefinition(f"s{n}", "s") for n in range(4))))
+    world.failed(Deregister("n1"))
+    world.done(Deregister("n1", service_id="s0"))
+    world.done(Deregister("n1"))
+    assert world.value(ListNodes()) == Nodes(())
+
+
+MANY = 100
+SERVICES = tuple(ServiceDefinition(f"i{n}", f"s{n}") for n in range(MANY))
+
+
+def checks(status: CheckStatus, service: str = "") -> tuple[CheckDefinition, ...]:
+    return tuple(CheckDefinition(f"c{n}", "", status, service and f"{service}{n}") for n in range(MANY))
+
+
+@pytest.mark.parametrize(
+    ("before", "command"),
+    [
+        (Register("n1", "10.0.0.1"), Register("n1", "10.0.0.1", checks=checks("critical"))),
+        (Register("n1", "10.0.0.1", checks=checks("passing")), Register("n1", "10.0.0.1", checks=checks("critical"))),
+        (Register("n1", "10.0.0.1", services=SERVICES), Register("n1", "10.0.0.1", checks=checks("passing"))),
+        (Register("n1", "10.0.0.1", services=SERVICES, checks=checks("passing", "i")), Deregister("n1")),
+    ],
+    ids=["new and critical", "turning critical", "of a node with many services", "going with their node"],
+)
+def test_a_command_with_many_checks_looks_at_the_node_once(world: World, before: Register, command: Command) -> None:
+    """Not once for each check: that took a leader its office."""
+    world.done(before)
+    sessions = [CreateSession(f"s{n}", "n1", node_checks=()) for n in range(MANY)]
+    world.machine.apply(world.machine.applied + 1, [(1, entry(one, world.time)) for one in sessions])
+    asked: list[str] = []
+    world.machine._connection.set_trace_callback(asked.append)
+    world.done(command)
+    world.machine._connection.set_trace_callback(None)
+    of_the_node = [
+        sql for sql in asked if "FROM sessions WHERE node" in sql or sql.endswith(" WHERE node = 'n1' ORDER BY id")
+    ]
+    of_a_service = [sql for sql in asked if "FROM checks WHERE node = 'n1' AND service_id" in sql]
+    assert len(of_the_node) <= 6
+    assert len(of_a_service) <= 6
+
+
+# --- details, and nodes that no agent owns ------------------------------------------------------------------------------
+
+PROXY = ServiceDetails("p", "connect-proxy", "web", '{"Proxy":{"DestinationServiceName":"web"}}')
+TCP = CheckDetails("alive", '{"TCP":"10.1.1.1:80"}')
+ID = "11111111-0000-0000-0000-000000000000"
+
+
+def test_a_registration_replaces_the_details_too(world: World) -> None:
+    command = Register("n1", "1", services=(WEB,), checks=(ALIVE,), check_details=(TCP,))
+    world.done(command)
+    world.done(command)
+    assert catalog(world).entries[0].checks[0].modify_index == 1
+    world.done(Register("n1", "1", checks=(ALIVE,)))
+    (check,) = catalog(world).entries[0].checks
+    assert (check.definition, check.modify_index) == ("", 3)
+    assert ("service", "web") in world.machine.changes
+
+
+def test_later_fields_are_kept_as_they_come(world: World) -> None:
+    values: dict[str, FieldValue] = {"text": "a", "flag": True, "list": ("x", "y"), "map": {"k": "v"}, "number": 7}
+    command = Register("n1", "1", services=(WEB,), later_fields=(LaterFields("service", "web1", values),))
+    world.done(command)
+    world.done(command)
+    (service,) = catalog(world).entries[0].services
+    assert (service.later, service.modify_index) == (values, 1)
+    assert health(world).entries[0].service.later == values
+    fewer = LaterFields("service", "web1", {"text": "a"})
+    world.done(msgspec.structs.replace(command, later_fields=(fewer,)))
+    assert ("service", "web") in world.machine.changes
+    assert catalog(world).entries[0].services[0].later == fewer.values
+    world.done(Register("n1", "1", services=(WEB,)))
+    assert catalog(world).entries[0].services[0].later == {}
+    world.done(command)
+    world.done(Deregister("n1", service_id="web1"))
+    assert world.content()["later_fields"] == []
+
+
+def test_nodes_and_checks_have_later_fields_too(world: World) -> None:
+    fields = (LaterFields("node", "", {"zone": "a"}), LaterFields("check", "alive", {"new": 1}))
+    command = Register("n1", "1", services=(WEB,), checks=(ALIVE,), later_fields=fields)
+    world.done(command)
+    world.done(command)
+    (entry,) = catalog(world).entries
+    assert (entry.node.later, entry.checks[0].later) == ({"zone": "a"}, {"new": 1})
+    assert (entry.node.modify_index, entry.checks[0].modify_index) == (1, 1)
+    world.done(Register("n1", "", skip_node_update=True, checks=(ALIVE,), later_fields=fields[1:]))
+    assert catalog(world).entries == (entry,)
+    world.done(Register("n1", "1", checks=(ALIVE,)))
+    assert ("service", "web") in world.machine.changes
+    (entry,) = catalog(world).entries
+    assert (entry.node.later, entry.checks[0].later) == ({}, {})
+    world.done(command)
+    world.done(Deregister("n1"))
+    assert world.content()["later_fields"] == []
+
+
+def test_too_many_later_fields_are_refused(world: World) -> None:
+    fields = LaterFields("service", "web1", {"text": "a" * 8192})
+    failed = world.failed(Register("n1", "1", services=(WEB,), later_fields=(fields,)))
+    assert failed == "JSON of the later fields of a service is longer than 8192 characters"
+
+
+def test_instances_in_the_mesh(world: World) -> None:
+    world.done(Register("n1", "1", services=(WEB, ServiceDefinition("p", "web-proxy")), service_details=(PROXY,)))
+    query = ServiceHealth("Web", mesh=True)
+
+    def found() -> list[str]:
+        return [entry.service.service.id for entry in world.get(Health, query).entries]
+
+    assert found() == ["p"]
+    world.done(Register("n1", "1", checks=(CheckDefinition("c", "", "critical", "p"),)))
+    assert world.ask(query).index == 2
+    world.done(Register("n1", "1", services=(ServiceDefinition("p", "web-proxy"),)))
+    assert (found(), world.ask(query).index) == ([], 3)
+    world.done(Register("n1", "1", services=(ServiceDefinition("p", "web-proxy"),), service_details=(PROXY,)))
+    world.done(Deregister("n1"))
+    assert (found(), world.ask(query).index) == ([], 5)
+    assert [world.content()[table] for table in ("service_details", "check_details")] == [[], []]
+
+
+@pytest.mark.parametrize(("readable", "seen"), [(("web-proxy",), 0), (("web",), 0), (("web", "web-proxy"), 1)])
+def test_proxies_are_shown_to_those_who_may_read_them_and_the_service(
+    world: World, readable: tuple[str, ...], seen: int
+) -> None:
+    world.done(Register("n1", "1", services=(WEB, ServiceDefinition("p", "web-proxy")), service_details=(PROXY,)))
+    rules = Rules(exact={"node": {"n1": "read"}, "service": dict.fromkeys(readable, "read")})
+    found = world.get(Health, ServiceHealth("web", mesh=True), Authorizer([rules]))
+    assert len(found.entries) == seen
+
+
+def test_instances_by_their_address(world: World) -> None:
+    query = ServiceHealth("", address="10.9.0.1")
+
+    def register(address: str) -> None:
+        services = ServiceDefinition("db", "db", address=address), ServiceDefinition("other", "other")
+        world.done(Register("n1", "10.9.0.1", services=services))
+
+    def found() -> list[str]:
+        return [entry.service.service.id for entry in world.get(Health, query).entries]
+
+    register("10.9.0.1")
+    assert found() == ["db"]
+    register("10.9.0.2")
+    assert (found(), world.ask(query).index) == ([], 1)  # a server of level 1 doesn't tell its watchers
+    world.done(RaiseFeatureLevel(world.term, 2))
+    register("10.9.0.1")
+    assert (found(), world.ask(query).index) == (["db"], 4)
+
+
+def test_who_waits_for_the_list_of_services_is_told_of_another_port_from_level_3_on(world: World) -> None:
+    def told(port: int) -> bool:
+        world.done(Register("n1", "1", services=(ServiceDefinition("db", "db", port=port),)))
+        return ("services",) in world.machine.changes
+
+    world.done(RaiseFeatureLevel(world.term, 2))
+    assert [told(1), told(2)] == [True, False]
+    world.done(RaiseFeatureLevel(world.term, 3))
+    assert [told(3), told(3)] == [True, False]
+
+
+def test_an_external_node_needs_no_address_and_has_one_spelling(world: World) -> None:
+    world.done(Register("Ext", "", skip_node_update=True, services=(WEB,), external=True))
+    world.done(Register("ext", "10.0.0.1", external=True))
+    (entry,) = catalog(world, "ext").entries
+    assert (entry.node.node, entry.node.address, len(entry.services)) == ("Ext", "10.0.0.1", 1)
+
+
+def test_another_spelling_of_an_external_node_needs_the_same_permissions(world: World) -> None:
+    world.done(Register("Ext", "10.0.0.1", services=(WEB,), checks=(ALIVE, DISK), external=True))
+
+    def needed(command: Command) -> set[tuple[str, str]]:
+        return {(one.resource, one.name.lower()) for one in world.machine.required(command)}
+
+    for command in (
+        Register("Ext", "", services=(ServiceDefinition(WEB.id, "mine"),), skip_node_update=True, external=True),
+        Register("Ext", "", checks=(CheckDefinition(ALIVE.id, "", "critical"),), skip_node_update=True, external=True),
+        Deregister("Ext", WEB.id, external=True),
+        Deregister("Ext", check_id=ALIVE.id, external=True),
+    ):
+        assert ("service", "web") in needed(command)
+        assert needed(msgspec.structs.replace(command, node="ext")) == needed(command)
+
+
+def test_an_external_node_is_renamed_by_its_id(world: World) -> None:
+    world.done(Register("old", "10.0.0.1", ID, services=(WEB,), external=True))
+    world.done(Register("old", "10.0.0.1", skip_node_update=True, external=True))
+    required = world.machine.required(Register("new", "10.0.0.1", ID, external=True))
+    assert {permission.name for permission in required} == {"old", "new"}
+    world.done(Register("new", "10.0.0.1", ID, external=True))
+    assert catalog(world, "old").entries == ()
+    assert catalog(world, "new").entries[0].services == ()
+    other = Register("new", "10.0.0.1", ID.replace("1", "2"), external=True)
+    assert "reserved" in world.failed(other, "conflict")
+
+
+def test_nodes_by_id_or_address_and_services_by_metadata_of_nodes(world: World) -> None:
+    world.done(Register("n1", "1", ID, {"rack": "1", "os": "linux"}, services=(WEB,)))
+    world.done(Register("n2", "1", meta={"rack": "2"}, services=(ServiceDefinition("db", "db"),)))
+    found = world.get(Nodes, ListNodes(ID))
+    assert [node.node for node in found.nodes] == ["n1"]
+    world.done(Register("n3", "3"))
+    found = world.get(Nodes, ListNodes(address="1"))
+    assert [node.node for node in found.nodes] == ["n1", "n2"]
+    assert world.value(ListServices((("rack", "2"),))) == ServiceNames((("db", ()),))
+    assert world.value(ListServices((("rack", "1"), ("os", "bsd")))) == ServiceNames(())
+
+
+def test_coordinates_of_nodes(world: World) -> None:
+    here = Coordinate((0.1,) * 8, 0.5, 0.0, 0.001)
+    world.done(Register("n1", "1"))
+    world.done(UpdateCoordinates((("n1", here), ("nobody", here))))
+    world.done(UpdateCoordinates((("n1", here),)))
+    assert world.ask(ListCoordinates()).index == 2
+    assert world.value(ListCoordinates("N1")) == Coordinates((("n1", here),))
+    assert "incompatible" in world.failed(UpdateCoordinates((("n1", Coordinate((0.1,))),)))
+    assert "invalid" in world.failed(UpdateCoordinates((("n1", Coordinate(height=float("nan"))),)))
+    world.done(Deregister("n1"))
+    assert world.ask(ListCoordinates()).value == Coordinates(())
+
+
+def test_a_large_service_shows_the_same_checks_as_a_small_one(world: World) -> None:
+    """They are looked up in another way."""
+    for number in range(12):
+        name = "Web" if number % 3 else "web"
+        services = (ServiceDefinition("w", name), ServiceDefinition("v", "web"), ServiceDefinition("other", "other"))
+        checks = tuple(CheckDefinition(f"{one}c", "", "passing", one) for one in ("w", "", "v", "other"))
+        world.done(Register(f"n{number:02}", "1", services=services, checks=checks))
+    entries = health(world).entries
+    assert len(entries) == 24
+    for shown in entries:
+        own = shown.service.service.id
+        assert [check.check.id for check in shown.checks] == sorted(["c", f"{own}c"])
+        assert {check.service_name for check in shown.checks} == {"", shown.service.service.name}
+
+
+def test_an_external_node_that_is_there_keeps_its_record_and_id(world: World) -> None:
+    """With `skip_node_update` nobody is renamed."""
+    world.done(Register("n1", "1", ID, external=True))
+    world.done(Register("n2", "2", external=True))
+    world.done(Register("n2", "3", ID, skip_node_update=True, external=True))
+    assert [entry.node.address for name in ("n1", "n2") for entry in catalog(world, name).entries] == ["1", "2"]
+
+
+def test_the_same_details_again_change_nothing(world: World) -> None:
+    command = Register("n1", "1", services=(ServiceDefinition("p", "web-proxy"),), service_details=(PROXY,))
+    world.done(command)
+    before = world.content()
+    world.done(command)
+    assert world.content() == before
+
+
+def test_other_settings_of_a_proxy_wake_who_watches_the_mesh_and_not_who_counts_services(world: World) -> None:
+    command = Register("n1", "1", services=(ServiceDefinition("p", "web-proxy"),), service_details=(PROXY,))
+    world.done(command)
+    other = msgspec.structs.replace(PROXY, mesh='{"Proxy":{"DestinationServiceName":"web","LocalServicePort":80}}')
+    world.done(msgspec.structs.replace(command, service_details=(other,)))
+    assert ("mesh", "web") in world.machine.changes
+    assert ("services",) not in world.machine.changes
+    assert catalog(world).entries[0].services[0].mesh == other.mesh
+
+
+def test_coordinates_in_one_command_are_bounded() -> None:
+    world = World(limits=Limits(rows_for_one_command=1))
+    world.failed(UpdateCoordinates((("n1", Coordinate()), ("n2", Coordinate()))))
+
+
+def test_an_index_is_known_without_the_answer_unless_rights_are_restricted(world: World) -> None:
+    world.done(Register("n1", "1", services=(WEB,)))
+    world.done(Register("n2", "1"))
+    assert world.machine.index_of(ServiceHealth("web"), ALLOW_ALL) == world.ask(ServiceHealth("web")).index == 1
+    assert world.machine.index_of(ServiceHealth("web"), DENY_ALL) is None
+
+
+def test_which_answers_are_the_same_for_all() -> None:
+    assert is_common(ServiceHealth("web"), ALLOW_ALL)
+    assert not is_common(ServiceHealth("web"), DENY_ALL)
+    assert not is_common(ServiceHealth("web", prepared="q1"), ALLOW_ALL)
+    assert not is_common(ResolveToken(), ALLOW_ALL)
+
+
+# --- addresses --------------------------------------------------------------------------------------------------------
+
+HOSTS = ("10.0.0.1", "fd00::1", "fe80::1%eth0", "localhost", "my_db-1.example.com.", "1a")
+NO_HOSTS = (
+    "127.0.0.1:1; } server {",
+    "http://10.0.0.2",
+    "10.0.0.2:80",
+    "80",
+    "[fd00::1]",
+    "fe80::1%a; b",
+    "10.0.0",
+    "-v",
+    "a..b",
+    "a b",
+    "x" * 64,
+    "ü",
+)
+
+
+def with_address(address: str) -> tuple[Register, ...]:
+    """Everywhere where one may stand."""
+    known = {"node": "n1", "address": "", "skip_node_update": True}
+    return (
+        Register("n", address),
+        Register("n", "10.0.0.1", tagged_addresses={"wan": address}),
+        Register(**known, services=(ServiceDefinition("a", "a", address=address),)),
+        Register(**known, services=(ServiceDefinition("a", "a", tagged_addresses={"wan": (address, 1)}),)),
+    )
+
+
+def test_addresses_are_ips_or_names(world: World) -> None:
+    world.done(RaiseFeatureLevel(world.term, 4))
+    world.node()
+    for address in NO_HOSTS:
+        for command in with_address(address):
+            assert "neither an IP address nor a host's name" in world.failed(command)
+    for address in HOSTS:
+        for command in with_address(address):
+            world.done(command)
+
+
+def test_an_agent_keeps_the_addresses_that_it_had(world: World) -> None:
+    """It judges new ones itself. Servers of lower levels take all, and their states must be the same."""
+    for command in with_address("http://10.0.0.2")[:2]:
+        world.done(command)
+    world.done(RaiseFeatureLevel(world.term, 4))
+    old = ServiceDefinition("old", "old", address="http://10.0.0.2")
+    world.done(Register("h", "10.0.0.1", services=(old,), run=AgentRun("r1")))

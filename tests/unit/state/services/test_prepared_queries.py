@@ -1,0 +1,328 @@
+"""Prepared queries in the state: which one answers to a name, and who may see and change them."""
+
+from hashlib import sha256
+from typing import Any
+
+import msgspec
+import pytest
+
+from coordd.access.authorizer import ALLOW_ALL, DENY_ALL, Authorizer
+from coordd.access.rules import parse_rules
+from coordd.messages import levels
+from coordd.messages.acl import AclSetPolicy, AclSetToken, AclStart, Grants
+from coordd.messages.command import (
+    CheckDefinition,
+    CreateSession,
+    DestroySession,
+    Done,
+    RaiseFeatureLevel,
+    Register,
+    ServiceDefinition,
+    ServiceDetails,
+)
+from coordd.messages.prepared_query import (
+    OUTLINE,
+    DeletePreparedQuery,
+    FindPreparedQuery,
+    ListPreparedQueries,
+    PreparedQueries,
+    PreparedQuery,
+    PreparedQueryInfo,
+    PutPreparedQuery,
+)
+from coordd.messages.query import Health, ServiceHealth
+from coordd.state.limits import Limits
+from tests.unit.state.world import World
+
+
+def put(world: World, query_id: str, service: str, name: str = "", **given: Any) -> None:
+    world.done(PutPreparedQuery(query_id, PreparedQuery(service, name, **given)))
+
+
+def found(world: World, name: str) -> str:
+    """The service that this name leads to; "" for none."""
+    answer = world.get(PreparedQueries, FindPreparedQuery(name))
+    return answer.queries[0].query.service if answer.queries else ""
+
+
+def test_what_is_stored_is_shown_with_its_indexes(world: World) -> None:
+    query = PreparedQuery("web", "a", tags=("x", "!y"), node_meta={"b": "2", "a": "1"}, ttl="10s")
+    put(world, "id-1", "web", "a")
+    world.done(PutPreparedQuery("id-1", query, create=False))
+    assert world.value(ListPreparedQueries()) == PreparedQueries((PreparedQueryInfo("id-1", query, 1, 2),))
+    assert world.value(ListPreparedQueries("id-2")) == PreparedQueries(())
+    assert world.ask(ListPreparedQueries()).index == 2
+
+
+def test_names_lead_to_one_query(world: World) -> None:
+    put(world, "id-1", "web", "a")
+    put(world, "id-2", "web", "a", template=True)
+    put(world, "id-3", "web", "b")
+    texts = [
+        world.failed(PutPreparedQuery("id-9", PreparedQuery("web", "A")), "conflict"),
+        world.failed(PutPreparedQuery("id-9", PreparedQuery("web", "a", template=True)), "conflict"),
+        world.failed(PutPreparedQuery("id-9", PreparedQuery("web", "ID-1")), "conflict"),
+        world.failed(PutPreparedQuery("id-3", PreparedQuery("web", "a"), create=False), "conflict"),
+    ]
+    assert texts == [
+        "name 'A' aliases an existing query name",
+        "query template with name 'a' already exists",
+        "name 'ID-1' aliases an existing query ID",
+        "name 'a' aliases an existing query name",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("query", "text"),
+    [
+        (PreparedQuery("web"), "Must be bound to a session"),
+        (PreparedQuery("", "a"), "missing service name"),
+        (PreparedQuery("web", session="s"), 'invalid session "s"'),
+        (PreparedQuery("web", "a", tags=("x",) * 129), "at most 128 values"),
+        (PreparedQuery("web", "a", regexp="x" * 1025), "longer than 1024 characters"),
+        (PreparedQuery("web", "a", node_meta={"x" * 129: ""}), "longer than 128 characters"),
+    ],
+)
+def test_what_is_refused(world: World, query: PreparedQuery, text: str) -> None:
+    assert text in world.failed(PutPreparedQuery("id-1", query))
+
+
+def test_what_is_not_there_is_neither_replaced_nor_deleted(world: World) -> None:
+    replace = PutPreparedQuery("id-1", PreparedQuery("web", "a"), create=False)
+    assert world.failed(replace, "not-found") == "Cannot modify non-existent prepared query: 'id-1'"
+    assert world.run(DeletePreparedQuery("id-1")) == Done(2, ok=False)
+
+
+def test_there_is_a_limit() -> None:
+    world = World(limits=Limits(prepared_queries=1))
+    put(world, "id-1", "web", "a")
+    assert "too many" in world.failed(PutPreparedQuery("id-2", PreparedQuery("web", "b")), "busy")
+    assert "exists already" in world.failed(PutPreparedQuery("id-1", PreparedQuery("web", "b")), "conflict")
+
+
+def test_a_query_goes_with_its_session(world: World) -> None:
+    world.done(CreateSession("s1", "", ttl_ms=10_000, node_checks=()))
+    put(world, "id-1", "web", session="s1")
+    put(world, "id-2", "web", "stays")
+    assert found(world, "id-1") == "web"
+    world.done(DestroySession("s1"))
+    assert found(world, "id-1") == ""
+    assert found(world, "stays") == "web"
+
+
+def test_who_may_see_and_change_them(world: World) -> None:
+    world.done(CreateSession("s1", "", ttl_ms=10_000, node_checks=()))
+    put(world, "id-1", "web", "a")
+    put(world, "id-2", "web", session="s1")
+    listed = world.ask(ListPreparedQueries(), DENY_ALL)
+    assert listed.value == PreparedQueries(())
+    assert listed.filtered
+    assert world.ask(ListPreparedQueries("id-1"), DENY_ALL).value == PreparedQueries(())
+    assert world.ask(ListPreparedQueries("id-2"), DENY_ALL).value != PreparedQueries(()), "it has no name"
+    assert len(world.ask(ListPreparedQueries(), Authorizer(management=True)).value.queries) == 2  # type: ignore[union-attr]
+    assert world.ask(FindPreparedQuery("a"), DENY_ALL).value != PreparedQueries(())
+
+    def denied(command: Any) -> set[str]:
+        needed = world.machine.required(command)
+        return {one.name for one in needed if not one.granted(DENY_ALL)}
+
+    assert denied(PutPreparedQuery("id-1", PreparedQuery("web", "b"), create=False)) == {"a", "b"}
+    assert denied(PutPreparedQuery("id-3", PreparedQuery("web", template=True))) == {""}
+    assert denied(DeletePreparedQuery("id-1")) == {"a"}
+    assert denied(DeletePreparedQuery("id-2")) == set()
+
+
+# --- a token of its own -------------------------------------------------------------------------------------------------
+
+OWNER = sha256(b"owner").digest()
+"""Hash of the secret of a token that may read every service."""
+
+
+@pytest.fixture
+def lending(world: World) -> World:
+    """The query `id-1` for `web` has the token `owner`; whoever has none may read nothing."""
+    world.done(RaiseFeatureLevel(world.term, levels.SUPPORTED))
+    world.done(AclStart("root", sha256(b"root").digest()))
+    world.done(AclSetPolicy("p", "all", '{"service_prefix": {"": "read"}, "node_prefix": {"": "read"}}'))
+    world.done(AclSetToken("owner", OWNER, grants=Grants(("all",))))
+    services = tuple(ServiceDefinition(name, name, address="10.1.1.1") for name in ("web", "db", "proxy"))
+    details = (ServiceDetails("proxy", "connect-proxy", "web"),)
+    world.done(Register("n1", "10.0.0.1", services=services, service_details=details))
+    world.done(PutPreparedQuery("id-1", PreparedQuery("web", "a"), secret_hash=OWNER))
+    return world
+
+
+def instances(world: World, query: ServiceHealth, authorizer: Authorizer = DENY_ALL) -> list[str]:
+    return [entry.service.service.name for entry in world.get(Health, query, authorizer).entries]
+
+
+def test_a_query_lends_its_tokens_rights_for_what_it_asks_alone(lending: World) -> None:
+    assert instances(lending, ServiceHealth("web", prepared="id-1")) == ["web"]
+    assert instances(lending, ServiceHealth("WEB", prepared="id-1")) == ["web"]
+    for other in (
+        ServiceHealth("web"),
+        ServiceHealth("web", prepared="id-2"),
+        ServiceHealth("db", prepared="id-1"),
+        ServiceHealth("web", mesh=True, prepared="id-1"),
+        ServiceHealth("web", address="10.1.1.1", prepared="id-1"),
+    ):
+        assert instances(lending, other) == [], other
+        assert instances(lending, msgspec.structs.replace(other, prepared=""), ALLOW_ALL), "there is something to see"
+
+
+def test_a_query_lends_its_tokens_rights_where_it_fails_over_to(lending: World) -> None:
+    def lends(service: str = "web", datacenter: str = "dc2", *, mesh: bool = False) -> bool:
+        asked = ServiceHealth(service, mesh, prepared="id-1")
+        return lending.machine.failing_over(asked, datacenter) is not None
+
+    assert not lends(), "it stays here"
+    for query, near in (
+        (PreparedQuery("web", "a", datacenters=("dc2",)), False),
+        (PreparedQuery("web", "a", nearest_datacenters=1), True),
+    ):
+        lending.done(PutPreparedQuery("id-1", query, create=False, secret_hash=OWNER))
+        assert (lends(), lends(datacenter="dc3")) == (True, near)
+        assert not lends("db")
+        assert not lends(mesh=True)
+    lending.done(AclSetToken("owner", b""))
+    assert not lends(), "its token may no longer read the service"
+
+
+def test_a_query_without_a_token_lends_nothing(lending: World) -> None:
+    put(lending, "id-2", "web", "b")
+    assert instances(lending, ServiceHealth("web", prepared="id-2")) == []
+
+
+def test_only_the_secret_gives_a_query_a_token(lending: World) -> None:
+    def refused(code: str, query: PreparedQuery, secret_hash: bytes = b"") -> str:
+        return lending.failed(PutPreparedQuery("id-2", query, secret_hash=secret_hash), code)
+
+    assert "by that token's secret alone" in refused("denied", PreparedQuery("web", "b", token="owner"))
+    assert "does not exist" in refused("invalid", PreparedQuery("web", "b"), bytes(32))
+    assert "a template can't" in refused("invalid", PreparedQuery("web", "b", template=True), OWNER)
+    kept = PreparedQuery("web", "renamed", token="owner")
+    lending.done(PutPreparedQuery("id-1", kept, create=False))
+    assert instances(lending, ServiceHealth("web", prepared="id-1")) == ["web"]
+
+
+@pytest.mark.parametrize(
+    "wider",
+    [
+        {"service": "db"},
+        {"mesh": True},
+        {"tags": ()},
+        {"only_passing": False},
+        {"ignore_checks": ("c",)},
+        {"node_meta": {}},
+        {"service_meta": {}},
+    ],
+    ids=lambda one: next(iter(one)),
+)
+def test_who_changes_a_query_lends_its_token_for_no_other_instances(lending: World, wider: dict[str, Any]) -> None:
+    narrow = PreparedQuery("web", "a", tags=("t",), only_passing=True, node_meta={"a": "b"}, service_meta={"a": "b"})
+    lending.done(PutPreparedQuery("id-1", narrow, create=False, secret_hash=OWNER))
+    kept = msgspec.structs.replace(narrow, token="owner", service="WEB", near="n1", ttl="1s")
+    lending.done(PutPreparedQuery("id-1", kept, create=False, owner="editor"))
+    change = PutPreparedQuery("id-1", msgspec.structs.replace(kept, **wider), create=False, owner="editor")
+    assert "by that token's secret alone" in lending.failed(change, "denied")
+    lending.done(msgspec.structs.replace(change, secret_hash=OWNER))
+    lending.done(PutPreparedQuery("id-1", narrow, create=False, secret_hash=OWNER))
+    lending.done(msgspec.structs.replace(change, owner=""))  # management can make such a token too
+
+
+def test_what_a_query_does_not_choose_is_not_shown_with_its_rights(lending: World) -> None:
+    checks = (CheckDefinition("bad", "", "critical", "bad"), CheckDefinition("old", "", "warning", "old"))
+    services = (
+        ServiceDefinition("new", "web", tags=("v2",)),
+        ServiceDefinition("old", "web", tags=("v2",)),
+        ServiceDefinition("bad", "web", tags=("v2",)),
+    )
+    lending.done(Register("n2", "10.0.0.2", services=services, checks=checks))
+
+    def ids(asked: ServiceHealth, authorizer: Authorizer = DENY_ALL) -> list[str]:
+        answer = lending.get(Health, asked, authorizer)
+        assert answer == Health(answer.entries), "the mark of a page would tell of others"
+        return [entry.service.service.id for entry in answer.entries]
+
+    choice = PreparedQuery("web", "a", tags=("v2",), only_passing=True)
+    lending.done(PutPreparedQuery("id-1", choice, create=False, secret_hash=OWNER))
+    for asked in ("id-1", "a", "A"):
+        assert ids(ServiceHealth("web", prepared=asked)) == ["new"]
+        assert ids(ServiceHealth("web", prepared=asked, after="")) == ["new"]
+        assert ids(ServiceHealth("web", prepared=asked, only_index=True)) == ["new"]
+    put(lending, "id-2", "${name.suffix}", "geo-", template=True, tags=("v2",))
+    assert ids(ServiceHealth("web", prepared="geo-web"), ALLOW_ALL) == ["new", "old"]
+    assert ids(ServiceHealth("web", prepared="id-2"), ALLOW_ALL) == ["web", "bad", "new", "old"], "a template has no id"
+    topics = lending.machine.topics(ServiceHealth("web", prepared="a"))
+    assert ("prepared-queries",) in topics
+
+
+def test_who_may_not_read_a_query_is_told_its_outline(lending: World) -> None:
+    lending.done(CreateSession("s1", "", ttl_ms=10_000, node_checks=()))
+    secret = {
+        "session": "s1",
+        "tags": ("x",),
+        "only_passing": True,
+        "node_meta": {"a": "b"},
+        "service_meta": {"a": "b"},
+    }
+    told = {"ignore_checks": ("c",), "ttl": "10s"}
+    outline = PreparedQuery("web", token=OUTLINE, **told)
+    put(lending, "id-2", "web", "b", near="n1", **secret, **told)
+    put(lending, "id-3", "${name.suffix}", "geo-", template=True, near="_agent", **secret, **told)
+    put(lending, "id-4", "consul", "servers", **secret, **told)
+    put(lending, "id-5", "web", session="s1")
+
+    def asked(name: str, rules: str = "{}") -> PreparedQueryInfo:
+        answer = lending.get(PreparedQueries, FindPreparedQuery(name), Authorizer([parse_rules(rules)]))
+        return answer.queries[0]
+
+    assert asked("b") == PreparedQueryInfo("b", outline, 0, 0)
+    assert asked("id-2") == PreparedQueryInfo("id-2", outline, 0, 0)
+    assert asked("b", '{"node": {"n1": "read"}}').query.near == "n1"
+    template = msgspec.structs.replace(outline, near="_agent", template=True)
+    assert asked("geo-web") == PreparedQueryInfo("geo-web", template, 0, 0)
+    assert asked("servers").query.tags == ("x",), "agents alone know the servers, and choose among them"
+    put(lending, "id-6", "web", "far", datacenters=("dc2",), **secret, **told)
+    needed = {name: value for name, value in secret.items() if name != "session"}
+    assert asked("far").query == msgspec.structs.replace(outline, datacenters=("dc2",), **needed)
+    assert asked("servers").query.session == ""
+    assert asked("id-5").query.session == "s1", "one without a name is shown to whoever knows its id"
+    for name in ("b", "id-2"):
+        assert asked(name, '{"query": {"B": "read"}}').query.session == "s1"
+
+
+UUIDS = [f"00000000-0000-0000-0000-00000000000{digit}" for digit in "0123456789abcdef"]
+
+
+def test_an_id_is_nobodys_name_and_drawn() -> None:
+    world = World()
+    world.done(RaiseFeatureLevel(world.term, levels.SUPPORTED))
+    put(world, UUIDS[0], "web", "prod-db")
+    put(world, UUIDS[1], "web", "geo-", template=True)
+    put(world, UUIDS[2], "web", UUIDS[3])
+    for taken in ("prod-db", "PROD-DB", "geo-", UUIDS[3]):
+        assert "draw another id" in world.failed(PutPreparedQuery(taken, PreparedQuery("evil", "new")), "conflict")
+    for wrong in ("prod-web", "", UUIDS[15].upper(), UUIDS[4].replace("-", ""), "{" + UUIDS[4] + "}"):
+        world.failed(PutPreparedQuery(wrong, PreparedQuery("evil", "new"), owner="t"))
+    world.done(PutPreparedQuery(UUIDS[15], PreparedQuery("web", "new"), owner="t"))
+    assert found(world, "prod-db") == "web"
+
+
+def test_a_token_has_a_share_of_the_places_and_management_the_last_ones() -> None:
+    world = World(limits=Limits(prepared_queries=16))
+    world.done(RaiseFeatureLevel(world.term, levels.SUPPORTED))
+
+    def made(number: int, owner: str) -> PutPreparedQuery:
+        return PutPreparedQuery(UUIDS[number], PreparedQuery("web", f"q{number}"), owner=owner)
+
+    for number in range(4):
+        world.done(made(number, "greedy"))
+    assert "its share" in world.failed(made(4, "greedy"), "busy")
+    world.done(msgspec.structs.replace(made(3, "greedy"), create=False))
+    world.done(DeletePreparedQuery(UUIDS[3]))
+    for number in range(3, 15):
+        world.done(made(number, f"t{number // 4}" if number > 3 else "greedy"))
+    assert "for management" in world.failed(made(15, "modest"), "busy")
+    world.done(made(15, ""))
+    assert world.machine.row_counts["prepared_query_owners"] == 15

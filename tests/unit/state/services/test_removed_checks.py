@@ -1,0 +1,51 @@
+"""`Register.removed_checks`: one command replaces the checks of a service."""
+
+import msgspec
+import pytest
+
+from coordd.messages import levels
+from coordd.messages.command import CheckDefinition, Deregister, RaiseFeatureLevel, Register, ServiceDefinition
+from coordd.messages.query import Checks, ListChecks, ListSessions, ServiceHealth, Sessions
+from coordd.state.services.catalog import MOST_PARTS
+from tests.unit.state.world import World
+
+
+def update(*checks: CheckDefinition, removed: tuple[str, ...]) -> Register:
+    return Register("n1", "", skip_node_update=True, checks=checks, removed_checks=removed)
+
+
+@pytest.fixture
+def world() -> World:
+    world = World()
+    world.done(RaiseFeatureLevel(world.term, levels.SUPPORTED))
+    services = (ServiceDefinition("web", "web"), ServiceDefinition("db", "db"))
+    checks = tuple(CheckDefinition(f"{one.id}-old", "", "passing", one.id) for one in services)
+    world.done(Register("n1", "10.0.0.1", services=services, checks=checks))
+    return world
+
+
+def test_checks_are_replaced_in_one_command(world: World) -> None:
+    world.session(node="n1", service_checks=("web-old",))
+    world.done(update(CheckDefinition("web-new", "", "critical", "web"), removed=("web-old", "web-old", "unknown")))
+    assert [one.check.id for one in world.get(Checks, ListChecks()).checks] == ["db-old", "web-new"]
+    assert world.get(Sessions, ListSessions()).sessions == ()
+
+
+def test_removal_wakes_watchers(world: World) -> None:
+    world.done(update(removed=("web-old",)))
+    assert world.ask(ServiceHealth("web")).index == world.ask(ListChecks()).index == world.index
+
+
+def test_invalid_removals_change_nothing(world: World) -> None:
+    assert "missing check id" in world.failed(update(removed=("web-old", "")))
+    assert "more than" in world.failed(update(removed=("web-old",) * (MOST_PARTS + 1)))
+
+
+@pytest.mark.parametrize("check_id", ["db-old", "unknown"])
+def test_removal_requires_the_permission_of_deregister(world: World, check_id: str) -> None:
+    command = update(CheckDefinition("web-new", "", "critical", "web"), removed=(check_id,))
+    required = world.machine.required
+    alone = {*required(msgspec.structs.replace(command, removed_checks=()))}
+    of_removal = {*required(Deregister("n1", check_id=check_id))}
+    assert not of_removal <= alone
+    assert {*required(command)} == alone | of_removal

@@ -1,0 +1,115 @@
+"""Which nodes and services are not well: the same as their own views say, for however many, and nothing that is hidden."""
+
+import random
+
+from coordd.access.authorizer import ALLOW_ALL, Authorizer
+from coordd.access.rules import parse_rules
+from coordd.messages.command import CheckDefinition, CheckStatus, Deregister, Register, ServiceDefinition
+from coordd.messages.query import Health, ListServices, ServiceHealth, ServiceNames
+from coordd.messages.results import LONGEST_REASON, Trouble, Troubles, status_of, trouble_of
+from coordd.state.queries import is_common
+from tests.unit.state.test_properties import seeded
+from tests.unit.state.world import World
+
+TROUBLES = ListServices(troubles=True)
+STATUSES: tuple[CheckStatus, ...] = ("passing", "warning", "critical")
+
+
+def troubles(world: World, authorizer: Authorizer = ALLOW_ALL) -> Troubles:
+    value = world.get(ServiceNames, TROUBLES, authorizer)
+    assert value.services == ()
+    assert value.troubles is not None
+    return value.troubles
+
+
+def own_view(world: World, name: str) -> Trouble:
+    """What follows from the service's own view."""
+    value = world.get(Health, ServiceHealth(name))
+    of_instances = [
+        [one for one in entry.checks if one.check.service_id or one.check.status == "critical"]
+        for entry in value.entries
+    ]
+    reasons = [one.check.notes for of in of_instances for one in of if "_maintenance" in one.check.id]
+    return trouble_of(name, [status_of(of) for of in of_instances], next(iter(reasons), ""))
+
+
+def some_node(chance: random.Random, node: str) -> Register:
+    services = tuple(ServiceDefinition(name.lower(), name) for name in "aBcd" if chance.random() < 0.5)
+    owners = ["", *(one.id for one in services)]
+    checks = [CheckDefinition(f"c-{of}", "", chance.choice(STATUSES), of) for of in owners if chance.random() < 0.6]
+    for of in owners:
+        if chance.random() < 0.1:
+            id = f"_service_maintenance:{of}" if of else "_node_maintenance"
+            checks.append(CheckDefinition(id, "", "critical", of, notes=f"{node} {of}"))
+    return Register(node, "10.0.0.1", services=services, checks=tuple(checks))
+
+
+def test_each_status_is_that_of_the_services_own_view() -> None:
+    chance = seeded()
+    for _ in range(60):
+        world = World()
+        for number in range(chance.randrange(5)):
+            world.done(some_node(chance, f"n{number}"))
+        told = {one.name: one for one in troubles(world).services}
+        for name in "aBcd":
+            expected = own_view(world, name)
+            found = told.get(name, Trouble(name, "passing", "", expected.instances, expected.instances))
+            assert found == expected
+        world.close()
+
+
+def test_of_very_many_each_is_told() -> None:
+    world = World()
+    services = tuple(ServiceDefinition(f"s{number}", f"s{number}") for number in range(300))
+    world.done(Register("n1", "10.0.0.1", services=services, checks=(CheckDefinition("up", "", "critical"),)))
+    found = troubles(world)
+    assert found.nodes == (Trouble("n1", "critical"),)
+    assert {(one.status, one.serving, one.instances) for one in found.services} == {("critical", 0, 1)}
+    assert len(found.services) == 300
+
+
+def test_what_a_token_may_not_read_counts_nowhere() -> None:
+    world = World()
+    for node in ("n1", "n2"):
+        services = (ServiceDefinition("web", "web"), ServiceDefinition("db", "db"))
+        world.done(Register(node, "10.0.0.1", services=services, checks=(CheckDefinition("up", "", "critical"),)))
+    web_on_n1 = Authorizer([parse_rules('{"service": {"web": "read"}, "node": {"n1": "read"}}')])
+    assert troubles(world, web_on_n1) == Troubles((Trouble("n1", "critical"),), (Trouble("web", "critical", "", 0, 1),))
+    assert troubles(world, Authorizer()) == Troubles()
+    only_services = Authorizer([parse_rules('{"service_prefix": {"": "read"}}')])
+    assert is_common(TROUBLES, ALLOW_ALL)
+    assert not is_common(TROUBLES, only_services)
+
+
+def test_a_long_reason_is_cut() -> None:
+    world = World()
+    checks = tuple(
+        CheckDefinition(id, "", "critical", of, notes="x" * 2 * LONGEST_REASON)
+        for id, of in (("_node_maintenance", ""), ("_service_maintenance:web", "web"))
+    )
+    world.done(Register("n1", "10.0.0.1", services=(ServiceDefinition("web", "web"),), checks=checks))
+    found = troubles(world)
+    assert {len(one.reason) for one in (*found.nodes, *found.services)} == {LONGEST_REASON}
+
+
+def test_its_index_moves_with_checks_and_instances() -> None:
+    world = World()
+    web = (ServiceDefinition("web", "web"),)
+    for command in (
+        Register("n1", "10.0.0.1", services=web),
+        Register("n1", "10.0.0.1", checks=(CheckDefinition("up", "", "critical"),)),
+        Register("n2", "10.0.0.2", services=web),
+        Deregister("n1"),
+    ):
+        world.done(command)
+        assert world.ask(TROUBLES).index == world.index
+    assert troubles(world) == Troubles()
+
+
+def test_a_service_is_well_for_those_who_may_not_see_the_instance_that_is_not() -> None:
+    world = World()
+    for node, status in (("n1", "critical"), ("n2", "passing")):
+        checks = (CheckDefinition("up", "", status),)
+        world.done(Register(node, "10.0.0.1", services=(ServiceDefinition("web", "web"),), checks=checks))
+    on_n2 = Authorizer([parse_rules('{"service": {"web": "read"}, "node": {"n2": "read"}}')])
+    assert troubles(world, on_n2) == Troubles()

@@ -1,0 +1,48 @@
+"""What the rows of the commands say."""
+
+import msgspec
+import pytest
+
+from coordd.access.authorizer import DENY_ALL
+from coordd.messages import acl
+from coordd.messages import command as c
+from coordd.messages.keyspace import Choice, DeleteRange, KvChange, Put
+from coordd.messages.lock import AcquireLocks, ReleaseLocks
+from coordd.messages.prepared_query import DeletePreparedQuery
+from coordd.state.commands import frees_space
+from tests.unit.state.world import World
+
+
+@pytest.mark.parametrize(
+    ("command", "frees"),
+    [
+        (c.Deregister("n"), True),
+        (acl.AclRemoveRole("r"), True),
+        (c.Transaction((c.Step(change=c.KvDelete("a")), c.Step(look=c.Look("key", "a")))), True),
+        (c.Transaction((c.Step(change=c.KvDelete("a")), c.Step(change=c.KvPut("b", b"")))), False),
+        (c.CreateSession("s", "n"), False),
+        (KvChange(Choice(success=(DeleteRange("a", "b"), Choice()))), True),
+        (KvChange(Choice(failure=(Put("a", b""),))), False),
+    ],
+)
+def test_which_commands_free_space(command: c.Command, frees: bool) -> None:
+    assert frees_space(command) is frees
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        AcquireLocks("s", ()),
+        ReleaseLocks("s", ()),
+        c.UpdateCoordinates(()),
+        DeletePreparedQuery("q"),
+        c.Transaction(()),
+        KvChange(Choice()),
+    ],
+)
+def test_who_may_write_nothing_fills_no_log_with_commands_about_nothing(world: World, command: c.Command) -> None:
+    assert not all(needed.granted(DENY_ALL) for needed in world.machine.required(command))
+
+
+def test_the_decoder_of_results_that_released_versions_have_is_there() -> None:
+    assert c.result_decoder.decode(msgspec.msgpack.encode(c.Done(7))) == c.Done(7)

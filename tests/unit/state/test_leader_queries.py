@@ -1,0 +1,78 @@
+"""What a server asks of its state besides queries."""
+
+from coordd.messages.command import (
+    AgentRun,
+    CheckDefinition,
+    CreateSession,
+    DestroySession,
+    RaiseFeatureLevel,
+    Register,
+    RegisterClient,
+    ServiceDefinition,
+)
+from coordd.messages.keyspace import SetHistory
+from coordd.state.access.acl import keep_password_salt
+from coordd.state.file.checkpoint import log_bytes
+from coordd.state.limits import Limits
+from tests.unit.state.world import World
+
+
+def test_sessions_their_owners_and_clients(world: World) -> None:
+    machine = world.machine
+    assert (machine.session_ids(), machine.clients_alive(), machine.session_owners()) == ([], [], {})
+    world.done(RaiseFeatureLevel(world.term, 2))
+    world.node()
+    world.session("s1", owner="a1")
+    world.session("s2", node="n1")
+    client = world.done(RegisterClient("c")).index
+    assert sorted(machine.session_ids()) == ["s1", "s2"]
+    assert (machine.has_session("s1"), machine.has_session("s3")) == (True, False)
+    assert machine.sessions_room == (2, Limits().sessions)
+    assert machine.session_owners() == {"s1": "a1"}
+    assert machine.clients_alive() == [client]
+    assert machine.most_events == Limits().events
+
+
+def test_the_end_of_a_session_without_a_node_is_its_owners(world: World) -> None:
+    world.done(RaiseFeatureLevel(world.term, 2))
+    world.node()
+    world.session("s1", owner="a1")
+    world.session("s2", node="n1")
+    own, on_node = (world.machine.required(DestroySession(one)) for one in ("s1", "s2"))
+    assert own != on_node
+    assert [(one.resource, one.name) for one in on_node] == [("session", "n1")]
+
+
+def test_who_may_switch_the_history_on(world: World) -> None:
+    first, later = (world.machine.required(SetHistory(first_use=one)) for one in (True, False))
+    assert [one.resource for one in later] == ["operator"]
+    assert first != later
+
+
+def test_a_node_gets_no_more_than_one_command_can_remove() -> None:
+    world = World(limits=Limits(rows_for_one_command=3))
+    services = tuple(ServiceDefinition(f"s{number}", "web") for number in range(2))
+    checks = (CheckDefinition("c", "", "passing"),)
+    register = Register("n1", "10.0.0.1", services=services, checks=checks)
+    assert not world.machine.outgrows_removal(register)
+    world.done(register)
+    session = CreateSession("s1", "n1", ttl_ms=10_000, node_checks=())
+    assert world.machine.outgrows_removal(session)
+    assert not world.machine.outgrows_removal(register), "it brings nothing new"
+    assert not world.machine.outgrows_removal(CreateSession("s1", "", ttl_ms=10_000, node_checks=()))
+    own = Register("n1", "10.0.0.1", services=(ServiceDefinition("s9", "web"),), run=AgentRun("r"))
+    assert not world.machine.outgrows_removal(own)
+    world.close()
+    world = World()
+    assert not world.machine.outgrows_removal(session), "a cluster with few rows has no such node"
+
+
+def test_the_first_cluster_of_a_password_is_kept(world: World) -> None:
+    salts = world.machine._rows.password_salts
+    for cluster in ("c1", "c2"):
+        keep_password_salt(salts, cluster)
+    assert [row[-1] for row in salts.select()] == ["c1"]
+
+
+def test_a_state_in_memory_has_no_log(world: World) -> None:
+    assert log_bytes(world.machine) == 0

@@ -1,0 +1,539 @@
+"""The machine as a whole: batches, files, failures, and readers beside it."""
+
+import os
+import shutil
+import sqlite3
+import subprocess
+from collections.abc import Callable
+from contextlib import closing
+from hashlib import sha256
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from coordd.access.authorizer import ALLOW_ALL
+from coordd.errors import CoorddError, DamagedError, DiskFullError, InvariantError, StorageError, UnsupportedError
+from coordd.messages.command import (
+    DestroySession,
+    Done,
+    Failure,
+    KvPut,
+    LockAcquire,
+    RaiseFeatureLevel,
+    RegisterClient,
+    Step,
+    Transaction,
+)
+from coordd.messages.entry import NOOP_ENTRY, encode_configuration
+from coordd.messages.lock import AcquireLocks, WantedLock
+from coordd.messages.query import KvGet, KvList, KvPairs, ListLocks, Locks
+from coordd.state import machine as machine_module
+from coordd.state.file import connections, tables
+from coordd.state.file.scrub import Scrub
+from coordd.state.keys.kv import put
+from coordd.state.machine import Machine, examine
+from coordd.state.rows import Rows
+from coordd.state.schema import ADDED
+from coordd.types import Configuration, Member, ServerId
+from tests.unit.state.world import SECOND, World, entry, rows
+
+CONFIGURATION = Configuration(
+    "cluster", "test", (Member(ServerId("a#00"), "127.0.0.1:1", "127.0.0.1:2", "k" * 40, voter=True),)
+)
+
+
+def filled(path: str) -> World:
+    world = World(path)
+    client = world.done(RegisterClient()).index
+    for number in range(1, 20):
+        world.run(KvPut(f"k{number % 7}", bytes([number])), client, number)
+    world.session("s1")
+    world.session("s2")
+    world.grant(LockAcquire("l", "s1"))
+    world.grant(LockAcquire("l", "s2", wait_ms=60_000))
+    return world
+
+
+def test_state_time_never_goes_back(world: World) -> None:
+    world.time = 9 * SECOND
+    world.done(KvPut("a", b""))
+    world.time = 3 * SECOND
+    world.done(KvPut("a", b""))
+    assert world.machine.state_time == 9 * SECOND
+
+
+@pytest.mark.parametrize("first", [0, 2, 3])
+def test_the_log_is_applied_in_order(world: World, first: int) -> None:
+    with pytest.raises(InvariantError):
+        world.machine.apply(first, [(1, NOOP_ENTRY)])
+
+
+# --- what this version can't read -------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    "bad",
+    [
+        b"",
+        b"\x07",
+        b"\x01",
+        b"\x01short",
+        entry(KvPut("a", b""))[:-1],
+        entry(KvPut("a", b""))[:33] + msgspec.msgpack.encode(["zz", 1, 2]),
+        entry(KvPut("a", b""))[:33] + msgspec.msgpack.encode(["kp", 1, 2]),
+        b"\x02nonsense",
+        entry(KvPut("key", b"")).replace(b"key", b"k\xff\xfe"),
+        encode_configuration(Configuration("name", "", ())).replace(b"\xa4name", b"\xa4na\xff\xfe"),
+    ],
+)
+def test_an_unreadable_entry_stops_and_changes_nothing(world: World, bad: bytes) -> None:
+    world.done(KvPut("a", b"1"))
+    before, digest = rows(world.machine), world.machine.digest
+    with pytest.raises(InvariantError):
+        world.machine.apply(2, [(1, entry(KvPut("a", b"2"))), (1, bad)])
+    assert (rows(world.machine), world.machine.digest, world.machine.applied) == (before, digest, 1)
+
+
+def test_a_failing_batch_is_rolled_back_as_a_whole(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    world = filled(str(tmp_path / "state.db"))
+    machine = world.machine
+    before, digest, applied = rows(machine), machine.digest, machine.applied
+
+    def breaks(table: Rows, command: KvPut) -> object:
+        if command.key == "bug":
+            table.flush()  # a part of the batch is in the file already
+            raise InvariantError("planted")
+        return put(table, command)
+
+    monkeypatch.setitem(machine._commands._apply, KvPut, breaks)
+    batch = [(1, entry(KvPut("k1", b"lost"), 90 * SECOND, 1, 20, 20)), (1, entry(KvPut("bug", b"")))]
+    with pytest.raises(InvariantError, match="planted"):
+        machine.apply(applied + 1, batch)
+    with pytest.raises(InvariantError, match="planted"):
+        machine.apply(applied + 1, [(1, entry(Transaction((Step(change=KvPut("bug", b"")),))))])
+    assert (rows(machine), machine.digest, machine.applied) == (before, digest, applied)
+    assert machine.verify()
+    value = machine.query(KvGet("k1"), ALLOW_ALL).value
+    assert isinstance(value, KvPairs)
+    assert value.pairs[0].value != b"lost"
+    machine.apply(applied + 1, batch[:1])
+    assert machine.verify()
+    value = machine.query(KvGet("k1"), ALLOW_ALL).value
+    assert isinstance(value, KvPairs)
+    assert value.pairs[0].value == b"lost", "the client's number was forgotten with the batch"
+    world.close()
+
+
+def test_a_command_that_meets_a_fault_of_the_program_is_undone_alone(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Else every server that has it in its log would end, again after each start."""
+
+    def breaks(table: Rows, command: KvPut) -> object:
+        done = put(table, command)
+        if command.key == "bug":
+            raise RecursionError
+        return done
+
+    machine = world.machine
+    monkeypatch.setitem(machine._commands._apply, KvPut, breaks)
+    assert isinstance(world.run(RegisterClient()), Done)
+    bug = KvPut("bug", b"")
+    batch = [KvPut("a", b""), bug, KvPut("b", b""), Transaction((Step(change=bug),)), bug]
+    applied = machine.apply(2, iter([(1, entry(one, 0, 1, 1 + n, 1)) for n, one in enumerate(batch)]), held=True)
+    codes = [one.result.code if isinstance(one.result, Failure) else "done" for one in applied]
+    assert codes == ["done", "internal", "done", "internal", "internal"]
+    assert machine.changes == {("kv", "a"), ("kv", "b")}
+    assert isinstance(machine.fault, RecursionError)
+    machine.commit()
+    assert [row[0] for row in rows(machine)["kv"]] == ["a", "b"]
+    assert machine.verify()
+    (again,) = machine.apply(7, [(1, entry(bug, 0, 1, 2, 1))])
+    assert again.result == applied[1].result, "the client that numbered it is told the same again"
+
+
+def test_what_others_do_beside_a_fault_does_not_depend_on_the_batches(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Whoever asks for a lock finds out that its delay is over, also if he is refused."""
+
+    def breaks(table: Rows, command: KvPut) -> object:
+        raise RecursionError
+
+    world.done(RaiseFeatureLevel(world.term, 5))
+    for name in "ab":
+        world.session(name, lock_delay_ms=1_000)
+    assert world.grant(LockAcquire("l", "a")).token
+    world.grant(LockAcquire("l", "b", wait_ms=60_000))
+    world.done(DestroySession("a"))
+    late = 5 * SECOND
+    both = AcquireLocks("b", (WantedLock("l"), WantedLock("m")))
+    batch = [(1, entry(KvPut("bug", b""))), (1, entry(both, late))]
+    digests = set()
+    for cuts in ([batch], [batch[:1], batch[1:]]):
+        machine = Machine.open(":memory:")
+        machine.apply(1, world.log)
+        monkeypatch.setitem(machine._commands._apply, KvPut, breaks)
+        for entries in cuts:
+            applied = machine.apply(machine.applied + 1, entries)
+        assert isinstance(applied[-1].result, Failure)
+        value = machine.query(ListLocks("l"), ALLOW_ALL).value
+        assert isinstance(value, Locks)
+        assert [(lock.holder, lock.token) for lock in value.locks] == [("b", machine.applied)]
+        digests.add(machine.digest)
+        machine.close()
+    assert len(digests) == 1
+
+
+# --- the file -----------------------------------------------------------------------------------------------------------
+
+
+def test_a_reopened_file_goes_on_where_it_stopped(tmp_path: Path) -> None:
+    """Beside a twin that is never closed; both get the same log."""
+    path = str(tmp_path / "state.db")
+    filled(path).close()
+    opened, twin = World(path), filled(":memory:")
+    opened.time = twin.time = 90 * SECOND  # the waiter's deadline passes: timers came back too
+    for world in (opened, twin):
+        world.machine.apply(world.index + 1, [(1, encode_configuration(CONFIGURATION))])
+        world.run(KvPut("k1", b"again"), 1, 19)
+        world.run(KvPut("k1", b"more"), 1, 20)
+    assert rows(opened.machine) == rows(twin.machine)
+    assert opened.machine.digest == twin.machine.digest
+    assert opened.ask(ListLocks()) == twin.ask(ListLocks())
+    opened.close()
+    again = World(path)
+    assert again.machine.configuration == CONFIGURATION
+    assert (again.machine.applied, again.machine.applied_term) == (twin.machine.applied, 1)
+    assert again.machine.state_time == 90 * SECOND
+    assert again.machine.row_counts == twin.machine.row_counts
+    twin.close()
+
+
+def _not_begun(path: Path) -> None:
+    path.write_bytes(b"")
+
+
+def _received(path: Path) -> None:
+    _change(path, "PRAGMA journal_mode = DELETE")
+
+
+def _of_an_older_version(path: Path) -> None:
+    _change(path, "DROP TABLE settings")
+    _change(path, "DELETE FROM digests WHERE name = 'settings'")
+
+
+def _without_an_index(path: Path) -> None:
+    _change(path, "DROP INDEX kv_of_bytes")
+
+
+@pytest.mark.parametrize(
+    ("prepare", "passes"),
+    [(None, 1), (_not_begun, 1), (_received, 2), (_of_an_older_version, 2), (_without_an_index, 2)],
+)
+def test_a_file_is_read_once_unless_it_must_be_changed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, prepare: Callable[[Path], None] | None, passes: int
+) -> None:
+    """A million keys take seconds each time. What is changed is verified before and afterwards."""
+    path, read = tmp_path / "state.db", list[str]()
+    filled(str(path)).close()
+    if prepare is not None:
+        prepare(path)
+    before = path.read_bytes()
+    demand = machine_module._demand_whole
+
+    def noted(path: str, machine: Machine) -> None:
+        read.append(path)
+        demand(path, machine)
+
+    monkeypatch.setattr(machine_module, "_demand_whole", noted)
+    found = Machine.open_as_it_is(str(path))
+    assert (found is not None) == (prepare is None)
+    assert path.read_bytes() == before
+    machine = found or Machine.open(str(path), examined=True)
+    assert len(read) == passes
+    machine.apply(machine.applied + 1, [(1, entry(KvPut("k", b"")))])
+    assert machine.verify()
+    machine.close()
+
+
+def test_where_there_is_no_state_nothing_is_made_by_looking(tmp_path: Path) -> None:
+    examine(str(tmp_path / "state.db"))
+    assert Machine.open_as_it_is(str(tmp_path / "state.db")) is None
+    assert not list(tmp_path.iterdir())
+
+
+def test_a_crash_while_the_file_was_made_leaves_nothing_to_mourn(tmp_path: Path) -> None:
+    path = tmp_path / "state.db"
+    _change(path, "PRAGMA journal_mode = WAL")
+    assert path.stat().st_size > 0
+    machine = Machine.open(str(path))
+    assert machine.applied == 0
+    machine.close()
+
+
+@pytest.mark.parametrize("received", [False, True])
+def test_a_state_is_taken_into_use_without_a_journal(tmp_path: Path, received: bool) -> None:
+    """A kill would leave it behind. Where names are this long there is room for "-wal" and for nothing longer."""
+    path = tmp_path / "state.db".rjust(os.pathconf(tmp_path, "PC_NAME_MAX") - len("-wal"), "x")
+    if received:
+        filled(str(tmp_path / "sent.db")).close()
+        _change(tmp_path / "sent.db", "PRAGMA journal_mode = DELETE")
+        (tmp_path / "sent.db").rename(path)
+    machine = Machine.open(str(path), examined=True)
+    assert bool(machine.applied) == received
+    machine.apply(machine.applied + 1, [(1, entry(KvPut("k", b"")))])
+    machine.close()
+
+
+def test_what_was_begun_with_a_journal_and_never_finished_is_undone(tmp_path: Path) -> None:
+    """A reader can't do that, and refused the file at every start."""
+    path, copy = tmp_path / "state.db", tmp_path / "copy.db"
+    world = filled(str(path))
+    world.close()
+    _change(path, "PRAGMA journal_mode = DELETE")
+    with closing(sqlite3.connect(path, isolation_level=None)) as connection:
+        connection.execute("PRAGMA cache_size = 1")  # so that the file is written to before the end
+        connection.execute("BEGIN")
+        connection.executemany("INSERT INTO digests VALUES (?, '')", [(f"{n:0500}",) for n in range(100)])
+        for suffix in ("", "-journal"):
+            shutil.copy(f"{path}{suffix}", f"{copy}{suffix}")
+    examine(str(copy))
+    machine = Machine.open(str(copy), examined=True)
+    assert machine.digest == world.machine.digest
+    machine.close()
+
+
+@pytest.mark.needs("sqlite3")
+def test_the_sqlite3_program_reads_the_file_of_a_running_server(tmp_path: Path) -> None:
+    path = tmp_path / "state.db"
+    world = filled(str(path))
+
+    def asked(sql: str) -> str:
+        command = ["sqlite3", "-readonly", str(path), sql]
+        return subprocess.run(command, capture_output=True, text=True, check=True, timeout=600).stdout.strip()
+
+    assert asked("SELECT key, version FROM kv ORDER BY key LIMIT 2") == "k0|2\nk1|3"
+    assert asked("SELECT applied FROM meta") == str(world.index)
+    assert asked("SELECT name, holder, mode FROM locks") == "l|s1|exclusive"
+    world.done(KvPut("seen", b"at once"))
+    assert asked("SELECT value FROM kv WHERE key = 'seen'") == "at once"
+    world.close()
+
+
+def scribbled(path: Path) -> None:
+    path.write_bytes(b"no database at all, but long enough" * 100)
+
+
+def without_rows(path: Path) -> None:
+    _change(path, "DROP TABLE kv")
+
+
+def without_digests(path: Path) -> None:
+    _change(path, "DELETE FROM digests")
+
+
+def with_odd_digests(path: Path) -> None:
+    _change(path, "UPDATE digests SET digest = 'odd'")
+
+
+def of_another_version(path: Path) -> None:
+    _change(path, "PRAGMA user_version = 99")
+
+
+def _change(path: Path, sql: str) -> None:
+    connection = sqlite3.connect(path)
+    connection.execute(sql)
+    connection.commit()
+    connection.close()
+
+
+@pytest.mark.parametrize(
+    ("damage", "error"),
+    [
+        (scribbled, DamagedError),
+        (without_rows, DamagedError),
+        (without_digests, DamagedError),
+        (with_odd_digests, DamagedError),
+        (of_another_version, UnsupportedError),
+    ],
+)
+def test_a_file_that_can_not_be_used(tmp_path: Path, damage: Callable[[Path], None], error: type[CoorddError]) -> None:
+    path = tmp_path / "state.db"
+    filled(str(path)).close()
+    damage(path)
+    before = checksums(tmp_path)
+    with pytest.raises(error, match=r"state\.db"):
+        Machine.open(str(path))
+    assert checksums(tmp_path) == before
+
+
+def test_somebody_elses_database_is_left_alone(tmp_path: Path) -> None:
+    path = tmp_path / "state.db"
+    _change(path, "CREATE TABLE theirs (x)")
+    before = checksums(tmp_path)
+    with pytest.raises(DamagedError, match="no replicated state"):
+        Machine.open(str(path))
+    assert checksums(tmp_path) == before
+
+
+def checksums(folder: Path) -> dict[str, str]:
+    return {path.name: sha256(path.read_bytes()).hexdigest() for path in folder.iterdir()}
+
+
+def test_a_folder_that_does_not_exist(tmp_path: Path) -> None:
+    with pytest.raises(StorageError, match="nowhere"):
+        Machine.open(str(tmp_path / "nowhere" / "state.db"))
+
+
+def test_where_there_is_no_write_ahead_log_nothing_is_kept() -> None:
+    """SQLite silently stays with another journal then, as it does for its nameless temporary database."""
+    with pytest.raises(StorageError, match="write-ahead log"):
+        Machine.open("", examined=True)
+
+
+def test_a_file_that_somebody_else_holds_is_not_called_damaged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(connections, "_BUSY_SECONDS", 0.0)
+    path = tmp_path / "state.db"
+    world = filled(str(path))
+    world.close()
+    other = sqlite3.connect(path, isolation_level=None)
+    other.execute("PRAGMA locking_mode = EXCLUSIVE")
+    other.execute("BEGIN EXCLUSIVE")
+    with pytest.raises(StorageError, match="locked") as raised:
+        Machine.open(str(path), examined=True)
+    assert not isinstance(raised.value, DamagedError)
+    other.close()
+
+
+def test_a_file_that_can_not_be_written_any_more_is_an_error_of_the_storage(tmp_path: Path) -> None:
+    world = filled(str(tmp_path / "state.db"))
+    applied = world.machine.applied
+    world.machine._connection.execute("PRAGMA query_only = 1")
+    with pytest.raises(StorageError, match="readonly") as raised:
+        world.machine.apply(applied + 1, [(1, entry(KvPut("k", b"")))])
+    assert not isinstance(raised.value, DiskFullError)
+    assert world.machine.applied == applied
+    world.close()
+
+
+def test_a_checkpoint_that_fails_says_so(tmp_path: Path) -> None:
+    world = filled(str(tmp_path / "state.db"))
+    world.machine._connection.execute("BEGIN IMMEDIATE")
+    with pytest.raises(StorageError, match="locked"):
+        world.machine.checkpoint()
+    world.machine._connection.execute("ROLLBACK")
+    assert world.machine.checkpoint()
+    world.close()
+
+
+def test_a_value_that_a_disk_has_changed_is_not_given_out(tmp_path: Path) -> None:
+    """Of a state larger than its page cache."""
+    path = tmp_path / "state.db"
+    machine = Machine.open(str(path), cache_mib=8)
+    for first in range(1, 2001, 500):
+        machine.apply(
+            first, [(1, entry(KvPut(f"k{n:04}", f"<{n:04}>".encode() * 900))) for n in range(first, first + 500)]
+        )
+        machine.checkpoint()
+    content, hurt = path.read_bytes(), range(5, 2000, 100)
+    with path.open("r+b") as file:
+        for n in hurt:
+            file.seek(content.index(f"<{n:04}>".encode() * 100))
+            file.write(b"?")
+    noticed = 0
+    for n in hurt:
+        try:
+            found = machine.query(KvGet(f"k{n:04}"), ALLOW_ALL).value
+        except DamagedError:
+            noticed += 1
+        else:
+            assert isinstance(found, KvPairs)
+            assert found.pairs[0].value == f"<{n:04}>".encode() * 900
+    assert noticed
+    machine.close()
+
+
+def test_a_checksum_that_has_changed_is_damage_too(tmp_path: Path) -> None:
+    path = tmp_path / "state.db"
+    filled(str(path)).machine.close()
+    _change(path, "UPDATE kv SET checksum = checksum + 1")
+    with pytest.raises(DamagedError):
+        Machine.open(str(path))
+
+
+def test_rows_are_kept_in_memory_up_to_a_number(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tables, "CACHED_ROWS", 3)
+    for number in range(10):
+        world.done(KvPut(f"k{number}", bytes([number])))
+    assert len(world.machine._rows.kv._cache) == 3
+    for number in range(10):
+        value = world.get(KvPairs, KvGet(f"k{number}"))
+        assert value.pairs[0].value == bytes([number])
+    assert len(world.machine._rows.kv._cache) == 3
+
+
+def test_a_full_cache_makes_room_for_many_rows_at_once(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    """To find the oldest one takes as long as many were dropped before it: a write into a large state cost twice as much."""
+    monkeypatch.setattr(tables, "CACHED_ROWS", 160)
+    for number in range(161):
+        world.done(KvPut(f"k{number}", b""))
+    assert len(world.machine._rows.kv._cache) == 150
+
+
+def test_of_the_large_values_only_the_last_is_kept_in_memory(world: World) -> None:
+    for number in range(30):
+        world.done(KvPut(f"big{number}", bytes(100_000)))
+    world.ask(KvList("big"))
+    assert set(world.machine._rows.kv._cache) == {("big29",)}
+
+
+def test_a_large_value_is_read_once_when_it_is_replaced(world: World) -> None:
+    for key in ("a", "b"):
+        world.done(KvPut(key, bytes(10_000)))
+    seen: list[str] = []
+    world.machine._connection.set_trace_callback(seen.append)
+    world.done(KvPut("a", bytes(20_000)))
+    assert sum(text.startswith("SELECT key") for text in seen) == 1
+
+
+def test_a_value_that_grows_is_not_remembered_small(world: World) -> None:
+    world.done(KvPut("a", b"small"))
+    world.done(KvPut("a", bytes(10_000)))
+    value = world.get(KvPairs, KvGet("a"))
+    assert (len(value.pairs[0].value), value.pairs[0].version) == (10_000, 2)
+
+
+def _without_added_tables(path: Path) -> None:
+    """What a version of feature level 1 leaves."""
+    connection = sqlite3.connect(path, isolation_level=None)
+    for name in ADDED:
+        connection.execute(f"DROP TABLE {name}")
+        connection.execute("DELETE FROM digests WHERE name = ?", (name,))
+    connection.close()
+
+
+def test_a_file_of_an_older_version_gets_the_tables_that_it_lacks(tmp_path: Path) -> None:
+    path = tmp_path / "state.db"
+    machine = Machine.open(str(path))
+    machine.apply(1, [(1, entry(KvPut("a", b"1")))])
+    before = machine.digest
+    machine.close()
+    _without_added_tables(path)
+    examine(str(path))
+    assert Scrub(path).step(lambda: False) == ""
+    machine = Machine.open(str(path))
+    assert machine.digest == before
+    assert machine.row_counts.keys() >= ADDED
+    machine.apply(2, [(1, entry(KvPut("b", b"2")))])
+    assert machine.verify()
+    machine.close()
+
+
+def test_a_table_that_every_version_made_may_not_be_missing(tmp_path: Path) -> None:
+    path = tmp_path / "state.db"
+    Machine.open(str(path)).close()
+    _change(path, "DROP TABLE kv")
+    with pytest.raises(DamagedError):
+        Machine.open(str(path))

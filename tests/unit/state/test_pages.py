@@ -1,0 +1,259 @@
+"""Long lists page by page say the same as all at once, and the index of a prefix is known without a look at its keys."""
+
+import itertools
+import json
+import random
+
+import msgspec
+import pytest
+
+from coordd.access.authorizer import ALLOW_ALL, Authorizer
+from coordd.access.rules import parse_rules
+from coordd.client.pages import Pages
+from coordd.errors import InvalidError
+from coordd.messages.client import ReadResult
+from coordd.messages.command import (
+    CheckDefinition,
+    KvDelete,
+    KvDeleteTree,
+    KvPut,
+    LockAcquire,
+    Register,
+    ServiceDefinition,
+)
+from coordd.messages.pages import next_page
+from coordd.messages.query import (
+    Health,
+    Keys,
+    KvList,
+    KvPairs,
+    ListChecks,
+    ListLocks,
+    ListNodes,
+    Query,
+    QueryResult,
+    ServiceHealth,
+)
+from coordd.state import pages, topics, views
+from tests.unit.state.world import World
+
+SOME = Authorizer(
+    [
+        parse_rules(
+            '{"key_prefix": {"a/": "read"}, "node": {"n1": "read"}, "service_prefix": {"": "read"}, "lock": {"a1": "read"}}'
+        )
+    ]
+)
+
+
+@pytest.fixture(autouse=True)
+def small_pages(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pages, "MOST_ROWS", 4)
+    monkeypatch.setattr(pages, "MOST_KEYS", 3)
+    monkeypatch.setattr(pages, "MOST_BYTES", 100)
+    monkeypatch.setattr(pages, "MOST_LOCKS", 2)
+
+
+@pytest.fixture
+def full(world: World) -> World:
+    for number in range(40):
+        world.done(KvPut(f"{'ab'[number % 2]}/{number % 5}/{number}", b"x" * (number * 7 % 90)))
+    for node in range(5):
+        checks = tuple(CheckDefinition(f"c{n}", "", "passing" if n % 2 else "warning", "w", "o" * 60) for n in range(5))
+        services = tuple(ServiceDefinition(one, "web") for one in ("w", "v"))
+        world.done(Register(f"n{node}", "1", services=services, checks=checks))
+    for lock in ("a1", "a2", "a3", "a4", "b"):
+        world.grant(LockAcquire(lock, world.session(lock)))
+    return world
+
+
+@pytest.mark.parametrize("keys_only", [False, True])
+def test_the_size_of_hidden_keys_hides_no_others(
+    world: World, monkeypatch: pytest.MonkeyPatch, keys_only: bool
+) -> None:
+    monkeypatch.setattr(views, "_LARGEST_LIST", 200)
+    world.done(KvPut("a/1", b"1"))
+    for number in range(50):
+        world.done(KvPut(f"b/{number}", b"x"))
+    with pytest.raises(InvalidError):
+        world.ask(KvList("", keys_only=keys_only))
+    answer = world.ask(KvList("", keys_only=keys_only), SOME).value
+    assert answer == world.value(KvList("a/", keys_only=keys_only))
+
+
+@pytest.mark.parametrize("authorizer", [None, SOME], ids=["everything", "some"])
+@pytest.mark.parametrize(
+    "query",
+    [
+        KvList(""),
+        KvList("a/"),
+        KvList("a/3/"),
+        KvList("nothing"),
+        KvList("", keys_only=True),
+        KvList("b/", keys_only=True, separator="/"),
+        KvList("", keys_only=True, containing="1"),
+        ListChecks(),
+        ListChecks(node="n2"),
+        ListChecks(status="warning"),
+        ListChecks(service="WEB"),
+        ServiceHealth("Web"),
+        ServiceHealth("web", mesh=True),
+        ListNodes(),
+        ListLocks(),
+        ListLocks("a2"),
+        ListLocks(prefix="a"),
+        ListLocks(prefix="nothing"),
+    ],
+    ids=repr,
+)
+def test_all_pages_say_the_same_as_one_answer(full: World, query: Query, authorizer: Authorizer | None) -> None:
+    def answer(asked: Query) -> ReadResult:
+        found = full.ask(asked, authorizer) if authorizer is not None else full.ask(asked)
+        return ReadResult(found.index, found.value, filtered=found.filtered)
+
+    turning = Pages(query)
+    count = 0
+    while not turning.complete:
+        turning.add(answer(turning.query))
+        count += 1
+        assert count < 100
+    assert turning.result == answer(query)
+
+
+def test_a_page_is_bounded_in_rows_and_bytes_and_never_empty(full: World) -> None:
+    query: Query | None = KvList("", after="")
+    sizes = []
+    while query is not None:
+        value = full.get(KvPairs, query)
+        sizes.append((len(value.pairs), sum(len(pair.value) for pair in value.pairs)))
+        query = next_page(query, value)
+    assert all(0 < count <= 4 and (size <= 100 or count == 1) for count, size in sizes)
+    assert sum(count for count, _ in sizes) == 40
+    value = full.get(Health, ServiceHealth("web", after=""))
+    assert value.next
+
+
+def test_pages_tell_nothing_of_what_is_hidden(world: World) -> None:
+    """Neither by their marks nor by their sizes."""
+    rules = '{"key_prefix": {"a/": "read", "a/secret/": "deny"}, "key": {"a/secret/open": "read", "m": "read"}}'
+    authorizer = Authorizer([parse_rules(rules)])
+
+    def answers() -> list[QueryResult]:
+        found = []
+        for start in (KvList("", after=""), KvList("a/", keys_only=True, after="")):
+            query: Query | None = start
+            while query is not None:
+                found.append(world.ask(query, authorizer).value)
+                query = next_page(query, found[-1])
+        return found
+
+    for key in ("a/1", "a/2", "a/3", "a/secret/open", "a/z", "m"):
+        world.done(KvPut(key, b"x" * 40))
+    before = answers()
+    for number in range(30):
+        world.done(KvPut(f"{('', 'a/secret/', 'a/secret/open/', 'm', 'z')[number % 5]}{number}", b"hidden" * 9))
+    assert answers() == before
+    assert "secret/1" not in repr(before)
+
+
+@pytest.mark.parametrize("query", [ListChecks(), ListNodes(), ServiceHealth("web")], ids=repr)
+def test_only_the_index_of_a_list(full: World, query: Query) -> None:
+    bare = msgspec.structs.replace(query, only_index=True)
+    assert full.ask(bare).index == full.ask(query).index
+    assert msgspec.structs.astuple(full.ask(bare).value)[0] == ()
+    assert full.ask(bare, SOME).value == full.ask(query, SOME).value
+
+
+def test_a_restricted_token_is_told_of_its_own_changes_alone(full: World) -> None:
+    seen = full.ask(KvList("", only_index=True), SOME).value
+    for command, changes in (
+        (KvPut("b/new", b""), False),
+        (KvDelete("b/new"), False),
+        (KvPut("a/new", b""), True),
+        (KvPut("a/new", b"1"), True),
+        (KvDelete("a/new"), True),
+    ):
+        full.done(command)
+        before, seen = seen, full.ask(KvList("", only_index=True), SOME).value
+        assert (before != seen) is changes
+
+
+def test_the_index_of_a_prefix_is_kept_up_to_date(world: World) -> None:
+    """Whether it was asked for before or not."""
+    chance = random.Random(5)
+    prefixes = ["", "a", "a/", "a/b", "b", "c"]
+    for _ in range(300):
+        key = chance.choice(["a", "a/1", "a/b", "a/b/2", "b", "ba"])
+        command = chance.choice([KvPut(key, chance.randbytes(1)), KvDelete(key), KvDeleteTree(key)])
+        world.run(command)
+        topic = ("kv/", chance.choice(prefixes))
+        known = world.machine.topic_index([topic])
+        world.machine._rows.prefix_indexes.forget()
+        assert known == world.machine.topic_index([topic])
+
+
+def test_indexes_are_kept_for_the_prefixes_asked_for_last(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(topics, "_MOST_PREFIXES", 2)
+    known = topics.PrefixIndexes()
+    for prefix in ("a", "bb", "a", "cc", "ddd"):
+        known.keep(prefix, 1)
+    known.changed("cc/1", 5)
+    known.changed("a/1", 5)
+    assert [known.get(prefix) for prefix in ("a", "bb", "cc", "ddd")] == [None, None, 5, 1]
+
+
+def test_the_rules_own_names_divide_the_keys(world: World) -> None:
+    """Whatever the rules are, the same keys are passed over that one look at each would leave out."""
+    chance = random.Random(11)
+
+    def name() -> str:
+        return "".join(chance.choices("ab/\U0010ffff", k=chance.randrange(4)))
+
+    for number in range(60):
+        world.run(KvPut(name() + str(number % 3), b""))
+    for _ in range(150):
+        levels = {part: {name(): chance.choice(["read", "deny"]) for _ in range(4)} for part in ("key", "key_prefix")}
+        first, end = sorted((name(), name()))
+        levels["key_range"] = {f"{first}\0{end}": "read"} if first < end and chance.random() < 0.5 else {}
+        authorizer = Authorizer([parse_rules(json.dumps(levels))], default=chance.choice(["deny", "allow"]))
+        query = KvList(chance.choice(["", "a", "b/"]), keys_only=True)
+        turning = Pages(query)
+        while not turning.complete:
+            found = world.ask(turning.query, authorizer)
+            turning.add(ReadResult(1, found.value))
+        whole = world.get(Keys, query)
+        seen = tuple(key for key in whole.keys if authorizer.allows("key", key, "read"))
+        assert turning.result.value == Keys(seen), levels
+
+
+def test_ranges_of_keys_divide_them_too(world: World) -> None:
+    """Users of etcd's API have ranges, whatever they are asked through."""
+    ranges = {"b\0c": "read", "d": "write", "e\0": "write-only"}
+    seen = Authorizer([parse_rules(json.dumps({"key_range": ranges}))])
+    from_first = Authorizer([parse_rules(json.dumps({"key_range": {"\0b": "read"}}))])
+    for key in ("a", "b", "b/1", "c", "d", "d1", "e"):
+        world.done(KvPut(key, b""))
+    listed = world.get(Keys, KvList("", keys_only=True), seen)
+    assert listed.keys == ("b", "b/1", "d")
+    hidden = "the mark of a page told the name of the next key, and the index how many there are"
+    assert world.value(KvList("", keys_only=True, after=""), from_first) == Keys(("a",)), hidden
+    before = world.value(KvList("", only_index=True), from_first)
+    world.done(KvPut("c", b"hidden"))
+    assert world.value(KvList("", only_index=True), from_first) == before, hidden
+
+
+@pytest.mark.parametrize("authorizer", [ALLOW_ALL, SOME], ids=["everything", "some"])
+@pytest.mark.parametrize("keys_only", [False, True])
+def test_the_parts_of_a_list_are_the_list(full: World, authorizer: Authorizer, keys_only: bool) -> None:
+    """Clients ask for parts when others live in another cluster."""
+    borders = ["", "a/2/", "a/30", "b", ""]
+    found: list[object] = []
+    for part in itertools.pairwise(borders):
+        query: Query | None = KvList("", keys_only, after="", part=part)
+        while query is not None:
+            value = full.ask(query, authorizer).value
+            assert isinstance(value, Keys | KvPairs)
+            found += value.keys if isinstance(value, Keys) else value.pairs
+            query = next_page(query, value)
+    whole = full.ask(KvList("", keys_only), authorizer).value
+    assert tuple(found) == (whole.keys if isinstance(whole, Keys) else whole.pairs)  # type: ignore[union-attr]

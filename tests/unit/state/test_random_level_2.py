@@ -1,0 +1,369 @@
+"""Random logs of feature level 2, whose commands meet each other: servers that restart, or take up an entry twice after an error,
+have the same state and give the same answers as one that never did."""
+
+import random
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import get_args
+
+import msgspec
+import pytest
+
+from coordd.access.authorizer import ALLOW_ALL, Authorizer
+from coordd.access.rules import parse_rules
+from coordd.errors import InvalidError
+from coordd.messages import acl as a
+from coordd.messages import acl_query as aq
+from coordd.messages import command as c
+from coordd.messages import query as q
+from coordd.messages.archive import ArchiveInfo, BeginRestore, ClearRestore, FinishRestore, RestoreRows
+from coordd.messages.autopilot import Autopilot, GetAutopilot, SetAutopilot
+from coordd.messages.coordinate import Coordinate
+from coordd.messages.entry import NOOP_ENTRY
+from coordd.messages.event import FireEvent, ListEvents
+from coordd.messages.groups import ListGroups
+from coordd.messages.keyspace import GetHistory, KvRead, ListKvEvents
+from coordd.messages.lock import GetLockGraph, ListSessionLocks
+from coordd.messages.mirror import ListAside, ListCopies, ReadCopy
+from coordd.messages.prepared_query import (
+    DeletePreparedQuery,
+    FindPreparedQuery,
+    ListPreparedQueries,
+    PreparedQuery,
+    PutPreparedQuery,
+)
+from coordd.messages.timeline import ListTimeline
+from coordd.messages.usage import GetUsage
+from coordd.state.limits import Limits
+from coordd.state.machine import Machine, QueryAnswer
+from tests.unit.state.test_properties import seeded
+from tests.unit.state.world import SECOND, covers, entry, rows
+
+SOME = Authorizer([parse_rules('{"key_prefix": {"a": "read"}, "node": {"a": "read"}, "service_prefix": {"": "read"}}')])
+LIMITS = Limits(topics=16, events=3, held_by_one_session=3, replies_for_one_client=3)
+STEPS = 1_500
+
+
+def catalog(chance: random.Random) -> list[c.Command]:
+    """Names of three nodes in two spellings, and of three services."""
+    name, other, node = chance.choice("abc"), chance.choice("abc"), chance.choice("abcA")
+    status: c.CheckStatus = chance.choice(["passing", "warning", "critical"])
+    run = c.AgentRun(name, chance.choice([(), (other,)]), chance.random() < 0.2)
+    external = chance.random() < 0.4
+    return [
+        c.Register(
+            node,
+            "1.1.1.1",
+            node_id=chance.choice(["", name]),
+            services=(c.ServiceDefinition(other, name, chance.choice([(), ("x",)])),),
+            checks=(c.CheckDefinition(name, "", status, chance.choice(["", other])),),
+            skip_node_update=chance.random() < 0.3,
+            service_details=chance.choice([(), (c.ServiceDetails(other, "connect-proxy", name),)]),
+            check_details=chance.choice([(), (c.CheckDetails(name, "{}"),)]),
+            external=external,
+            run=None if external else chance.choice([None, run]),
+        ),
+        c.Deregister(
+            node, chance.choice(["", other]), run="" if external else chance.choice(["", name]), external=external
+        ),
+        c.Deregister(node, check_id=name),
+        c.SetNodeStatus(1, (c.NodeStatus(node, status),)),
+        c.UpdateCoordinates(((node, Coordinate((chance.random(),) * 8, 0.5, 0.0, 0.1)),)),
+    ]
+
+
+def locks(chance: random.Random) -> list[c.Command]:
+    name, session = chance.choice("ab"), chance.choice("stuv")
+    key = chance.choice([f"{name}/.lock", name, f"{name}/x"])
+    flags = chance.choice([0, 0x2DDCCBC058A50C18, 0xE0F69A2BAA414DE0])
+    delay, behavior = chance.choice([0, 3_000]), chance.choice(["release", "delete"])
+    on_node = chance.random() < 0.4
+    return [
+        c.KvPut(key, chance.choice([b"", b"1"]), flags),
+        c.KvPut(key, b"", flags, acquire=session),
+        c.KvPut(key, b"", flags, release=session),
+        c.KvPut(key, b"", fence=c.Fence(name, chance.randrange(STEPS))),
+        c.KvDelete(key),
+        c.KvDeleteTree(name),
+        c.CreateSession(
+            session,
+            chance.choice("abc") if on_node else "",
+            "",
+            5_000,
+            delay,
+            behavior,
+            chance.choice([(), ("a",)]) if on_node else (),
+            chance.choice([(), ("b",)]) if on_node else (),
+            owner=chance.choice(["", "a"]),
+        ),
+        c.DestroySession(session),
+        c.LockAcquire(name, session, chance.choice([0, 2_000, 60_000])),
+        c.LockAcquire(name, session, 60_000),
+        c.LockCancel(name, session),
+        c.LockRelease(name, chance.randrange(STEPS)),
+    ]
+
+
+def access(chance: random.Random) -> list[c.Command]:
+    name, other = chance.choice("abc"), chance.choice("abc")
+    secret = chance.choice([b"", name.encode() * 32])
+    grants = a.Grants(chance.choice([(), (name,), ("global-management",)]), nodes=(a.NodeIdentity(name, "dc"),))
+    return [
+        a.AclConfigure(chance.choice(["deny", "allow"])),
+        a.AclStart(name, name.encode() * 32),
+        a.AclSetPolicy(name, other, '{"key_prefix": {"a": "read"}}'),
+        a.AclRemovePolicy(name),
+        c.AclPutPolicy(name, "{}"),
+        c.AclDeletePolicy(name),
+        a.AclSetRole(name, other, grants=grants),
+        a.AclRemoveRole(name),
+        a.AclSetToken(
+            name, secret, grants=grants, roles=chance.choice([(), (other,)]), method=chance.choice(["", "m"])
+        ),
+        a.AclSetToken("join", b"j" * 32, method=chance.choice(["builtin/join", "builtin/join-once"])),
+        a.AclEnrol(name, secret, other, by="join"),
+        c.AclPutToken(name, secret, (other,)),
+        c.AclDeleteToken(name),
+        a.AclSetMethod("m", "jwt"),
+        a.AclRemoveMethod("m"),
+        a.AclSetBindingRule(name, "m", "policy", other),
+    ]
+
+
+def others(chance: random.Random) -> list[c.Command]:
+    name, other = chance.choice("abc"), chance.choice("abc")
+    asked = PreparedQuery(name, other, chance.choice(["", "s"]), template=chance.random() < 0.3)
+    return [
+        PutPreparedQuery(name, asked, chance.random() < 0.7, chance.choice([b"", b"a" * 32])),
+        DeletePreparedQuery(name),
+        FireEvent(name, other, b"x"),
+        SetAutopilot(Autopilot(min_quorum=chance.randrange(5))),
+        c.RegisterClient(id=chance.choice([0, 5])),
+    ]
+
+
+def restore(chance: random.Random) -> list[c.Command]:
+    """The parts of one, in any order; most are refused."""
+    pair = ("a/.lock", 0, 0, 0, 1, 1, chance.choice(["", "s"]), b"old")
+    session = ("s", "", "", 5_000, 1_000, "release", "[]", "[]", 0, 0)
+    data = msgspec.msgpack.encode((("kv", (pair,)), ("sessions", (session,))))
+    return [
+        BeginRestore("r", ArchiveInfo(1, 1, 0, 2, False)),
+        RestoreRows("r", chance.randrange(2), data),
+        FinishRestore("r", chance.randrange(3)),
+        ClearRestore(),
+    ]
+
+
+KINDS: list[Callable[[random.Random], list[c.Command]]] = [catalog, locks, locks, locks, access, others, restore]
+
+
+def command(chance: random.Random) -> c.Command:
+    if chance.random() < 0.2:
+        parts = [chance.choice(chance.choice([catalog, locks])(chance)) for _ in range(chance.randrange(1, 5))]
+        steps = (part for part in parts if isinstance(part, c.Step.__annotations__["change"]))
+        return c.Transaction(tuple(c.Step(change=part, look=c.Look("key", "a", prefix=True)) for part in steps))
+    return chance.choice(chance.choice(KINDS)(chance))
+
+
+QUERIES: list[q.Query] = [
+    *(q.KvGet(key) for key in ("a", "b/.lock")),
+    *(q.KvList(prefix) for prefix in ("", "a", "b/")),
+    q.ListNodes(),
+    *(q.NodeCatalog(node) for node in "ab"),
+    q.ListServices(),
+    *(q.ServiceHealth(name, mesh) for name in "ab" for mesh in (False, True)),
+    q.ListChecks(),
+    q.ListSessions(),
+    q.ListSessions(id="s"),
+    q.ListLocks(),
+    q.ListPolicies(),
+    q.ListTokens(),
+    q.ResolveToken(),
+    q.ReadTransaction((c.Step(look=c.Look("key", "", prefix=True)),)),
+    q.ListCoordinates(),
+    aq.ListRoles(),
+    aq.OwnToken(),
+    aq.ExplainTokens(),
+    aq.ListAuthMethods(),
+    aq.ListBindingRules(),
+    ListEvents(),
+    ListPreparedQueries(),
+    FindPreparedQuery("ab"),
+    GetAutopilot(),
+    GetUsage(),
+]
+LATER = {
+    *(ListSessionLocks, GetLockGraph, KvRead, ListKvEvents, GetHistory),
+    *(ReadCopy, ListCopies, ListAside, ListTimeline, ListGroups),
+}
+"""Queries about what came with later feature levels. Their own tests have logs of those levels."""
+
+
+def test_every_query_is_tried() -> None:
+    """The tests below notice if a query has the wrong topics, so that watchers are not woken."""
+    assert {type(one) for one in QUERIES} == set(get_args(q.Query)) - LATER
+
+
+def answers(machine: Machine) -> list[object]:
+    found: list[object] = [machine.authorizer(name * 32) is None for name in "abc"]
+    for one in QUERIES:
+        for authorizer in (ALLOW_ALL, SOME):
+            try:
+                found.append(machine.query(one, authorizer, "a"))
+            except InvalidError as error:
+                found.append(error.text)
+    return found
+
+
+def broken_off(log: list[tuple[int, bytes]]) -> Iterator[tuple[int, bytes]]:
+    yield from log
+    raise ZeroDivisionError
+
+
+def random_log(chance: random.Random) -> list[tuple[int, bytes]]:
+    log = [(1, NOOP_ENTRY), (1, entry(c.RaiseFeatureLevel(1, 2), SECOND))]
+    time = SECOND
+    for number in range(STEPS):
+        time += chance.choice([0, 0, 0, 1, 2]) * SECOND
+        log.append((1, entry(command(chance), time, *chance.choice([(), (5, number // 3 + 1, max(1, number // 3))]))))
+    return log
+
+
+def test_restarts_and_errors_leave_no_trace(tmp_path: Path) -> None:
+    chance = seeded()
+    log = random_log(chance)
+    path = str(tmp_path / "state.db")
+    steady, shaken = Machine.open(":memory:", limits=LIMITS), Machine.open(path, limits=LIMITS)
+    while steady.applied < len(log):
+        first, count = steady.applied, chance.randrange(1, 40)
+        part = log[first : first + count]
+        with pytest.raises(ZeroDivisionError):
+            shaken.apply(first + 1, broken_off(part[: chance.randrange(count)]))
+        results = [steady.apply(index, [one])[0] for index, one in enumerate(part, first + 1)]
+        assert shaken.apply(first + 1, part) == results
+        assert shaken.digests == steady.digests
+        assert answers(shaken) == answers(steady)
+        if chance.random() < 0.3:
+            shaken.close()
+            shaken = Machine.open(path, limits=LIMITS)
+            assert answers(shaken) == answers(steady)
+    assert rows(shaken) == rows(steady)
+    assert steady.verify()
+    assert shaken.verify()
+    steady.close()
+    shaken.close()
+
+
+def shown(answer: QueryAnswer) -> object:
+    """Without the versions of keys: they also count writes that change nothing, and wake nobody."""
+    match answer.value:
+        case q.KvPairs(pairs=pairs):
+            return [msgspec.structs.replace(pair, version=0) for pair in pairs]
+        case q.Transacted(keys=keys):
+            return [msgspec.structs.replace(pair, version=0) for _, pair in keys]
+    return answer.value
+
+
+def holders(machine: Machine, name: str) -> set[str]:
+    lock, pair = (
+        machine.query(q.ListLocks(name), ALLOW_ALL).value,
+        machine.query(q.KvGet(f"{name}/.lock"), ALLOW_ALL).value,
+    )
+    assert isinstance(lock, q.Locks)
+    assert isinstance(pair, q.KvPairs)
+    return {*(one.holder for one in lock.locks), *(one.session for one in pair.pairs)} - {""}
+
+
+def test_watchers_hear_of_each_change_and_locks_have_one_holder() -> None:
+    log = random_log(seeded())
+    machine = Machine.open(":memory:", limits=LIMITS)
+    before: dict[q.Query, QueryAnswer] = {}
+    for index, one in enumerate(log, 1):
+        machine.apply(index, [one])
+        for query in QUERIES:
+            answer = machine.query(query, ALLOW_ALL)
+            old = before.get(query, answer)
+            assert answer.index >= old.index
+            if shown(answer) != shown(old):
+                what = query, shown(old), shown(answer), one
+                assert answer.index == index, what
+                watched = machine.topics(query)
+                assert any(
+                    covers(mine, changed) or changed == ("acl",) for mine in watched for changed in machine.changes
+                ), what
+            before[query] = answer
+        for name in "ab":
+            assert len(holders(machine, name)) <= 1, (name, one)
+    machine.close()
+
+
+LIMITED = Authorizer(
+    [
+        parse_rules(
+            '{"key_prefix": {"a": "read"}, "node": {"a": "read"}, "service": {"a": "read"}, "session": {"a": "read"},'
+            ' "lock": {"a": "read"}, "event": {"a": "read"}, "query": {"a": "read"}}'
+        )
+    ]
+)
+
+
+def hidden(chance: random.Random) -> c.Command:
+    """All names begin with h."""
+    name, other = chance.choice(["h1", "h2"]), chance.choice(["h1", "h2"])
+    service, check = c.ServiceDefinition(other, other), c.CheckDefinition(other, "", "passing", other)
+    details = c.ServiceDetails(other, "connect-proxy", "h1")
+    choices: list[c.Command] = [
+        c.KvPut(name, chance.choice([b"", b"x" * 300])),
+        c.KvDelete(name),
+        c.Register(name, "1.1.1.1", services=(service,), checks=(check,), service_details=(details,)),
+        c.Deregister(name),
+        c.UpdateCoordinates(((name, Coordinate((chance.random(),) * 8, 0.5, 0.0, 0.1)),)),
+        c.CreateSession(name, other, node_checks=()),
+        c.DestroySession(name),
+        c.LockAcquire(other, name, 60_000),
+        c.KvPut(f"{other}/.lock", b"", acquire=name),
+        PutPreparedQuery(name, PreparedQuery(other, name), chance.random() < 0.5),
+        DeletePreparedQuery(name),
+        FireEvent(name, other),
+    ]
+    return chance.choice(choices)
+
+
+def test_an_answer_tells_nothing_of_what_its_token_may_not_see() -> None:
+    """Neither by its rows, nor by its index unless that is marked as none for the token."""
+    chance = seeded()
+    seen = Limits(events=1_000)
+    knowing, ignorant = Machine.open(":memory:", limits=seen), Machine.open(":memory:", limits=seen)
+    queries: list[q.Query] = [
+        *QUERIES,
+        q.KvList("", keys_only=True),
+        q.KvList("", only_index=True),
+        q.KvList("", after=""),
+        q.ListNodes(only_index=True),
+        q.ListChecks(after=""),
+        q.ListChecks(only_index=True),
+        q.ServiceHealth("h1", only_index=True),
+        q.ListSessions("h1"),
+        q.ListLocks("h1"),
+        ListEvents("h1"),
+        ListPreparedQueries("h1"),
+    ]
+    # Whoever has a prepared query's name may ask it, and its index is that of all of them, as Consul's.
+    queries.remove(FindPreparedQuery("ab"))
+    allowed = [one for one in queries if all(need.granted(LIMITED) for need in knowing.required(one))]
+    for machine in (knowing, ignorant):
+        machine.apply(1, [(1, entry(c.RaiseFeatureLevel(1, 2), SECOND))])
+    for index in range(2, 400):
+        if chance.random() < 0.6:
+            commands = hidden(chance), c.KvDelete("nothing")
+        else:
+            commands = (chance.choice(chance.choice([catalog, locks])(chance)),) * 2
+        for machine, one in zip((knowing, ignorant), commands, strict=True):
+            machine.apply(index, [(1, entry(one, index * SECOND))])
+        for query in allowed:
+            told, plain = (machine.query(query, LIMITED, "a") for machine in (knowing, ignorant))
+            assert (told.value, told.filtered) == (plain.value, plain.filtered), (query, commands)
+            assert told.filtered or told.index == plain.index, (query, commands)
+    knowing.close()
+    ignorant.close()

@@ -1,0 +1,22 @@
+"""Settings of the whole cluster."""
+
+from coordd.messages.autopilot import Autopilot, AutopilotInfo, GetAutopilot, SetAutopilot
+from tests.unit.state.world import World
+
+
+def test_numbers_that_no_setting_can_have_change_nothing(world: World) -> None:
+    assert "from 0 to 2147483647" in world.failed(SetAutopilot(Autopilot(min_quorum=-1)))
+    assert "from 0 to 2147483647" in world.failed(SetAutopilot(Autopilot(max_trailing_logs=1 << 31)))
+
+
+def test_admission_stays_as_it_is_for_who_does_not_know_it(world: World) -> None:
+    def admit() -> bool:
+        return world.get(AutopilotInfo, GetAutopilot()).admit
+
+    world.run(SetAutopilot(Autopilot()))
+    assert not admit()
+    world.run(SetAutopilot(Autopilot(), admit=True))
+    world.run(SetAutopilot(Autopilot(min_quorum=3)))
+    assert admit()
+    world.run(SetAutopilot(Autopilot(), admit=False))
+    assert not admit()

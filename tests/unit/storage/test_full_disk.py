@@ -1,0 +1,259 @@
+"""A disk without space: nothing is half done, and everything goes on by itself once there is some."""
+
+import errno
+import os
+import shutil
+import sqlite3
+from collections.abc import Iterator
+from contextlib import closing, suppress
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from coordd.errors import DiskFullError
+from coordd.storage import identity, vacuum
+from coordd.storage.failures import storing
+from coordd.storage.high_water import read_mark
+from coordd.storage.log_store import LogStore
+from coordd.storage.reserve import Reserve
+from coordd.types import Base, HardState
+from tests.support.small_disk import fill, free, small_disk
+from tests.unit.storage.support import CANDIDATE, NAME, append, contents, copy_of, entry, filled, reopen
+
+
+@pytest.fixture
+def small(tmp_path: Path) -> Iterator[Path]:
+    """A file system of one MiB."""
+    with small_disk(tmp_path / "small", 1) as place:
+        yield place
+
+
+def test_a_write_that_does_not_fit_changes_nothing(tmp_path: Path) -> None:
+    store = filled(tmp_path / "data", 10)
+    mark = read_mark(tmp_path / "data" / "high_water")
+    pages = store._connection.execute("PRAGMA page_count").fetchone()[0]
+    store._connection.execute(f"PRAGMA max_page_count = {pages}")
+    write = append(11, 4, ["big"] * 100, term=2, vote=CANDIDATE, size=4000)
+    with pytest.raises(DiskFullError):
+        store.write([write])
+    assert contents(store) == [entry(f"e{index}") for index in range(1, 11)]
+    assert read_mark(tmp_path / "data" / "high_water") == mark
+    store._connection.execute("PRAGMA max_page_count = 100000")
+    store.write([write])
+    recovered = reopen(store, tmp_path / "data").recover()
+    assert recovered.tail.last == recovered.promised == 103
+    assert recovered.hard_state == HardState(2, CANDIDATE)
+
+
+def test_no_space_for_the_index_of_a_write_ahead_log_is_a_full_disk_too() -> None:
+    error = sqlite3.OperationalError("disk I/O error")
+    error.sqlite_errorname = "SQLITE_IOERR_SHMSIZE"
+    with pytest.raises(DiskFullError, match="no space left for log"), storing(Path("log")):
+        raise error
+
+
+def write_without_end(store: LogStore) -> None:
+    for index in range(store.last + 1, 10_000):
+        store.write([append(index, index, [f"e{index}"], size=3000)])
+        if store.upkeep_due:
+            store.upkeep()
+
+
+@pytest.mark.needs("mounts")
+def test_a_full_disk_is_survived_and_restarted_on(small: Path) -> None:
+    folder = small / "data"
+    store = filled(folder, 20, size=3000)
+    ballast = fill(small)
+    with pytest.raises(DiskFullError, match=str(folder)):
+        write_without_end(store)
+    index = store.last + 1
+    assert len(contents(store)) == store.last
+    store = reopen(store, folder)
+    assert store.recover().promised == store.last == index - 1
+    assert len(contents(store)) == index - 1
+    with pytest.raises(DiskFullError):
+        store.write([append(index, index, ["x"] * 100, size=3000)])
+    ballast.unlink()
+    store.write([append(index, index, [f"e{index}"], size=3000)])
+    store.compact(Base(index - 5))
+    again = reopen(store, folder)
+    assert again.recover().promised == again.last == index
+    again.close()
+
+
+@pytest.mark.needs("mounts")
+def test_a_log_that_has_filled_its_disk_gives_the_space_back_when_it_is_cut(tmp_path: Path) -> None:
+    """Others on the disk need it: the state, and the reserve."""
+    with small_disk(tmp_path / "small", 16) as small:
+        reserve = Reserve(small, 2 << 20)
+        reserve.renew(1.0)
+        store = LogStore.open(small / "data", NAME, wal_limit=1 << 20)
+        with pytest.raises(DiskFullError):
+            write_without_end(store)
+        reserve.give_up()
+        last = store.last
+        store.set_base(Base(last - 10))
+        while store.upkeep_due:
+            store.upkeep()
+        reserve.renew(3.0)
+        assert reserve.whole
+        assert len(contents(store)) == 10
+        again = reopen(store, small / "data")
+        assert again.recover().tail.last == last
+
+
+def test_a_log_is_not_used_before_its_identity_has_found_space(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Later starts took it for one whose identity was lost, and refused the folder for ever."""
+    full = Mock(side_effect=DiskFullError("no space"))
+    with monkeypatch.context() as patch:
+        patch.setattr(identity, "write_durably", full)
+        with pytest.raises(DiskFullError):
+            LogStore.open(tmp_path / "data", NAME)
+    folder = copy_of(tmp_path / "data")  # as the process, which ends, leaves it
+    filled(folder, 3).close()
+    with monkeypatch.context() as patch:  # of a later start it only tells the number, which the mark has too
+        patch.setattr(identity, "write_durably", full)
+        store = LogStore.open(folder, NAME)
+    assert store.last == 3
+    assert reopen(store, folder).identity.boot > store.identity.boot > 1
+
+
+def test_evidence_without_room_takes_up_none(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    store = filled(tmp_path / "data", 10, size=3000)
+    folder = copy_of(tmp_path / "data")
+    store.close()
+    os.truncate(folder / "raft.db-wal", 20_000)
+
+    copy = shutil.copyfile
+
+    def cramped(source: Path, target: Path) -> None:
+        copy(source, target)
+        if target.parent == folder:
+            raise OSError(errno.ENOSPC, "no space")
+
+    monkeypatch.setattr(shutil, "copyfile", cramped)
+    recovered = LogStore.open(folder, NAME).recover()
+    assert recovered.tail.last < recovered.promised == 10
+    assert not list(folder.glob("*.damaged-*"))
+
+
+@pytest.mark.needs("mounts")
+def test_no_space_for_a_new_folder_is_said_so(small: Path) -> None:
+    fill(small)
+    with pytest.raises(DiskFullError, match="no space left"):
+        LogStore.open(small / "data", NAME)
+
+
+@pytest.mark.needs("mounts")
+def test_a_start_on_a_full_disk_is_made_in_the_reserves_space(tmp_path: Path) -> None:
+    """A snapshot had taken the place of the log; its commit index is still to be stored."""
+    with small_disk(tmp_path / "small", 16) as small:
+        reserve = Reserve(small, 1 << 20)
+        reserve.renew(1.0)
+        store = filled(small / "data", 20)
+        store.install(Base(50, 1, 7))
+        store.close()
+        fill(small)
+        store = reserve.spend_on(lambda: LogStore.open(small / "data", NAME))
+        assert store.recover().hard_state.commit == 50
+        store.close()
+
+
+@pytest.mark.needs("mounts")
+def test_a_cut_takes_no_space_from_others(tmp_path: Path) -> None:
+    """On a disk with 5 MiB left, of a log that has 24 MiB a third is cut."""
+    with small_disk(tmp_path / "small", 32) as small:
+        reserve = Reserve(small, 4 << 20)
+        reserve.renew(1.0)
+        assert reserve.whole
+        store = LogStore.open(small / "data", NAME, wal_limit=1 << 20)
+        store.recover()
+        while free(small) > 5 << 20:
+            store.write([append(store.last + 1, store.last + 1, ["e"], size=3000)])
+            while store.upkeep_due:
+                store.upkeep()
+        store.set_base(Base(store.last // 3))
+        while store.upkeep_due:
+            with suppress(DiskFullError):  # as the writer's thread does
+                store.upkeep()
+        assert free(small) > 4 << 20
+        reserve.give_up()  # as the state does, when it meets the full disk
+        reserve.renew(3.0)
+        assert reserve.whole, "no write is taken until it is"
+        store.close()
+
+
+def test_a_write_ahead_log_gives_its_space_back_where_a_copy_has_no_room(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path = tmp_path / "some.db"
+    monkeypatch.setattr(vacuum, "is_due", lambda connection, folder: False)
+    with closing(sqlite3.connect(path)) as connection:
+        connection.execute("PRAGMA journal_mode = WAL")
+        connection.execute("CREATE TABLE t AS SELECT zeroblob(100000) AS b")
+        connection.commit()
+        wal = Path(f"{path}-wal")
+        assert wal.stat().st_size > 100_000
+        vacuum.shrink(path)
+        assert wal.stat().st_size == 0
+
+
+@pytest.mark.parametrize("first", [True, False])
+def test_the_end_of_a_database_is_dropped_within_its_log(tmp_path: Path, first: bool) -> None:
+    """Its file then need not grow by that much. An end that is in use is left alone until more is deleted."""
+    path, wal = tmp_path / "some.db", tmp_path / "some.db-wal"
+    with closing(sqlite3.connect(path, isolation_level=None)) as connection:
+        connection.execute("PRAGMA auto_vacuum = INCREMENTAL")
+        connection.execute("PRAGMA journal_mode = WAL")
+        connection.execute("PRAGMA wal_autocheckpoint = 0")
+        connection.execute("CREATE TABLE t (n INTEGER PRIMARY KEY, b BLOB)")
+        for number in range(20):
+            connection.execute("INSERT INTO t VALUES (?, zeroblob(100000))", (number,))
+        assert vacuum.drop_end(path, 0) > 0, "nothing is unused"
+        connection.execute("DELETE FROM t WHERE n < 10" if first else "DELETE FROM t WHERE n >= 10")
+        (before,), size = connection.execute("PRAGMA page_count").fetchone(), path.stat().st_size
+        least = vacuum.drop_end(path, 0)
+        (after,) = connection.execute("PRAGMA page_count").fetchone()
+        assert after < before
+        assert path.stat().st_size == size
+        assert (least > 0) == first
+        written = wal.stat().st_size
+        vacuum.drop_end(path, least)
+        assert (wal.stat().st_size == written) == first
+        assert connection.execute("PRAGMA integrity_check").fetchone() == ("ok",)
+
+
+@pytest.mark.needs("mounts")
+def test_a_checkpoint_without_room_takes_none(tmp_path: Path) -> None:
+    """An attempt would take all that is left, and the next start would find nothing."""
+    with small_disk(tmp_path / "small", 16) as small:
+        store = filled(small / "data", 1000, size=3000)
+        ballast = fill(small)
+        os.truncate(ballast, ballast.stat().st_size - (1 << 20))
+        left = free(small)
+        with pytest.raises(DiskFullError, match=r"free \d+ bytes"):
+            store.checkpoint()
+        assert free(small) == left
+        store.close()
+
+
+def test_a_file_system_that_does_not_tell_its_size_is_not_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    class Unknown:
+        f_blocks = f_bfree = f_bavail = 0
+        f_frsize = 4096
+
+    store = filled(tmp_path / "data", 1000, size=3000)
+    monkeypatch.setattr("os.statvfs", lambda path: Unknown)
+    store.checkpoint()
+    store.close()
+
+
+def test_a_start_without_room_says_how_much_it_needs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    store = filled(tmp_path / "data", 1000, size=3000)
+    folder = copy_of(tmp_path / "data")
+    store.close()
+
+    monkeypatch.setattr(LogStore, "_take_over", Mock(side_effect=DiskFullError("no space")))
+    with pytest.raises(DiskFullError, match=r"raft.db: free \d MiB on its disk, or make that larger"):
+        LogStore.open(folder, NAME)

@@ -1,0 +1,131 @@
+"""A damaged log becomes an empty one that remembers its promises; where they are not known for certain nothing is done."""
+
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from coordd.errors import DamagedError, InUseError, StorageError
+from coordd.messages.entry import encode_configuration
+from coordd.storage import resync
+from coordd.storage.high_water import HighWater, Mark
+from coordd.storage.log_store import LogStore
+from coordd.storage.resync import KEPT, forget_log
+from coordd.types import Configuration, HardState, LogSlice, LogWrite, make_server_id
+from tests.unit.server.support import member
+from tests.unit.storage.support import CANDIDATE, NAME, append, crash_at, filled, fingerprint, reopen, scribble
+
+
+@pytest.fixture
+def damaged(tmp_path: Path) -> Path:
+    """The folder of a server that voted in term 3 and was killed with 9 entries, of which one is damaged since."""
+    folder = tmp_path / "data"
+    store = filled(folder, 9)
+    store.write([LogWrite(10, HardState(3, CANDIDATE), None)])
+    store.close()
+    with closing(sqlite3.connect(folder / "raft.db")) as connection, connection:
+        connection.execute("UPDATE entries SET data = x'0178' WHERE idx = 5")
+    (folder / "state-7-0123456789abcdef0123456789abcdef.db").write_bytes(b"state")
+    return folder
+
+
+def test_it_begins_anew_and_keeps_its_word(damaged: Path) -> None:
+    before = fingerprint(damaged)
+    with pytest.raises(DamagedError, match="--refill"):
+        LogStore.open(damaged, NAME)
+    assert forget_log(damaged, NAME) == 9
+    kept = fingerprint(damaged / KEPT)
+    assert kept == {name: before[name] for name in before if name.startswith(("raft.db", "state-"))}
+    assert not list(damaged.glob("state-*"))
+    store = LogStore.open(damaged, NAME)
+    recovered = store.recover()
+    assert (recovered.promised, recovered.tail.last) == (9, 0)
+    assert (recovered.hard_state.term, recovered.hard_state.vote) == (3, CANDIDATE)
+    store.write([LogWrite(1, HardState(3, CANDIDATE), append(1, 1, ["e1"]).slice)])
+    store = reopen(store, damaged)
+    assert store.recover().promised == 9  # until it is kept
+
+
+@pytest.mark.parametrize(
+    ("lost", "told"), [("", "the only data of its cluster"), ("high_water", "if others have the data")]
+)
+def test_the_only_server_of_a_cluster_keeps_its_log(tmp_path: Path, lost: str, told: str) -> None:
+    store = filled(tmp_path / "data", 1)
+    alone = Configuration("c1", "test", (member(make_server_id(NAME, "1" * 32)),))
+    store.write([LogWrite(2, HardState(1), LogSlice(2, [encode_configuration(alone)], ((2, 1),)))])
+    store.close()
+    if lost:
+        (tmp_path / "data" / lost).unlink()
+    before = fingerprint(tmp_path / "data")
+    with pytest.raises(StorageError, match=told):
+        forget_log(tmp_path / "data", NAME)
+    assert fingerprint(tmp_path / "data") == before
+
+
+def test_its_word_is_kept_by_an_entry_of_a_later_term_also_if_it_had_heard_of_that_term_before(damaged: Path) -> None:
+    forget_log(damaged, NAME)
+    store = LogStore.open(damaged, NAME)
+    store.write([append(1, 1, ["e1"], term=3)])
+    store = reopen(store, damaged)
+    assert not store.recover().forgot
+
+
+def test_what_was_kept_last_time_goes(damaged: Path) -> None:
+    forget_log(damaged, NAME)
+    LogStore.open(damaged, NAME).close()
+    forget_log(damaged, NAME)
+    assert not list((damaged / KEPT).glob("state-*"))
+    assert (damaged / KEPT / "raft.db").exists()
+
+
+@pytest.mark.parametrize("survived", ["create", "sync_folder"])
+def test_killed_in_the_middle_it_is_done_again(damaged: Path, survived: str) -> None:
+    original = (damaged / "raft.db").read_bytes()
+
+    with crash_at(resync, survived):
+        forget_log(damaged, NAME)
+    with pytest.raises(DamagedError, match=r"missing.*--refill"):
+        LogStore.open(damaged, NAME)
+    assert forget_log(damaged, NAME) == 9
+    assert (damaged / KEPT / "raft.db").read_bytes() == original
+    LogStore.open(damaged, NAME).close()
+
+
+@pytest.mark.parametrize("offset", [0, 4096])
+@pytest.mark.parametrize("zeros", [True, False])
+def test_with_a_damaged_slot_of_the_mark_it_is_refused(damaged: Path, offset: int, zeros: bool) -> None:
+    """Some disks give zeros for what they have lost; the newer promise may have stood there."""
+    if zeros:
+        with (damaged / "high_water").open("r+b") as file:
+            file.seek(offset)
+            file.write(bytes(512))
+    else:
+        scribble(damaged / "high_water", offset + 20)
+    before = fingerprint(damaged)
+    with pytest.raises(DamagedError, match="remove the server from its cluster"):
+        forget_log(damaged, NAME)
+    assert fingerprint(damaged) == before
+
+
+def test_without_a_mark_it_is_refused(damaged: Path) -> None:
+    (damaged / "high_water").unlink()
+    with pytest.raises(DamagedError, match="add it anew"):
+        forget_log(damaged, NAME)
+
+
+def test_a_mark_with_one_slot_that_was_never_used_is_certain(damaged: Path) -> None:
+    HighWater.create(damaged / "high_water", Mark(last=4, term=2))
+    assert forget_log(damaged, NAME) == 4
+
+
+def test_a_folder_in_use_is_refused(tmp_path: Path) -> None:
+    store = filled(tmp_path / "data", 1)
+    with pytest.raises(InUseError):
+        forget_log(tmp_path / "data", NAME)
+    store.close()
+
+
+def test_an_unused_folder_is_refused(tmp_path: Path) -> None:
+    with pytest.raises(StorageError, match="never used"):
+        forget_log(tmp_path / "data", NAME)

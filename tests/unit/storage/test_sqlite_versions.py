@@ -1,0 +1,70 @@
+"""What differs between versions of SQLite, and what a VACUUM costs."""
+
+import sqlite3
+from pathlib import Path
+
+import pytest
+
+from coordd.errors import StorageError
+from coordd.storage import vacuum
+from coordd.storage.log_store import LogStore
+from tests.unit.storage.support import NAME, filled
+
+
+def test_an_old_sqlite_is_refused_before_anything_is_made(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    vacuum.require_version((3, 37, 0))
+    monkeypatch.setattr(vacuum.require_version, "__defaults__", ((3, 36, 0),))
+    with pytest.raises(StorageError, match=r"SQLite 3\.36\.0, and 3\.37\.0 or newer is needed"):
+        LogStore.open(tmp_path / "data", NAME)
+    assert not (tmp_path / "data").exists()
+
+
+@pytest.mark.parametrize(("most", "kind"), [(1 << 20, "MEMORY"), (100, "FILE")])
+def test_only_a_small_log_is_copied_in_memory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, most: int, kind: str
+) -> None:
+    monkeypatch.setattr(vacuum, "_MOST_IN_MEMORY", most)
+    store = filled(tmp_path / "data", 20)
+    told: list[str] = []
+    store._connection.set_trace_callback(told.append)
+    vacuum.run(store._connection)
+    store._connection.set_trace_callback(None)
+    assert told.index(f"PRAGMA temp_store = {kind}") < told.index("VACUUM")
+    assert told[-1] == "PRAGMA temp_store = MEMORY"
+
+
+def test_a_file_for_the_copy_needs_room_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    connection = sqlite3.connect(tmp_path / "db", isolation_level=None)
+    connection.execute("CREATE TABLE t (x)")
+    connection.execute("INSERT INTO t VALUES (randomblob(1000000))")
+    connection.execute("INSERT INTO t VALUES (randomblob(3000000))")
+    connection.execute("DELETE FROM t WHERE length(x) > 1000000")
+
+    class Disk:
+        f_frsize, f_bavail = 1, 1_500_000
+
+    monkeypatch.setattr("os.statvfs", lambda path: Disk)
+    assert vacuum.is_due(connection, tmp_path)
+    monkeypatch.setattr(vacuum, "_MOST_IN_MEMORY", 100)
+    assert not vacuum.is_due(connection, tmp_path)
+    connection.close()
+
+
+def test_a_file_gives_space_back_in_portions_and_an_older_one_does_so_from_its_next_copy_on(tmp_path: Path) -> None:
+    connection = sqlite3.connect(tmp_path / "db", isolation_level=None)
+    connection.execute("PRAGMA journal_mode = WAL")
+    connection.execute("CREATE TABLE t AS SELECT randomblob(2000000) AS b")
+    connection.execute("INSERT INTO t SELECT randomblob(100000)")
+    connection.execute("DELETE FROM t WHERE length(b) > 100000")
+    vacuum.run(connection)
+    before = vacuum._sizes(connection)
+    assert before[1] == 0, "of the older file all was copied"
+    connection.execute("INSERT INTO t SELECT randomblob(2000000)")
+    connection.execute("DELETE FROM t WHERE length(b) > 100000")
+    unused = [vacuum._sizes(connection)[1]]
+    while unused[-1]:
+        vacuum.run(connection, 4 * 500_000)
+        unused.append(vacuum._sizes(connection)[1])
+        assert len(unused) < 9
+    assert 400_000 < unused[0] - unused[1] <= 500_000
+    connection.close()

@@ -1,0 +1,73 @@
+"""The Python programs in the docs run as they stand there, one after the other, against a real server."""
+
+import re
+import subprocess
+import sys
+import threading
+from pathlib import Path
+
+import pytest
+
+from coordd.testing import Cluster
+from tests.unit.testing.programs import patient
+
+DOCS = Path(__file__).parents[3] / "docs"
+PROGRAM = re.compile(r"```python\n(.*?)```", re.S)
+ELSEWHERE = ("SECRET", "pytest_plugins", "sys.argv", "Shards(", "Service(")
+"""A piece with one of these is not a program, or needs others beside it: see test_recipes.py and test_ephemeral.py."""
+FOLLOWS = "client.changes("
+"""It goes on until somebody ends it, and needs something to tell."""
+
+
+def programs() -> list[object]:
+    found = [
+        (page, number, code)
+        for page in ("locks", "python", "recipes")
+        for number, code in enumerate(PROGRAM.findall((DOCS / f"{page}.md").read_text(encoding="utf-8")), start=1)
+    ]
+    return [
+        pytest.param(code, id=f"{page}-{number}")
+        for page, number, code in found
+        if not any(word in code for word in ELSEWHERE)
+    ]
+
+
+@pytest.mark.timeout(900)  # mypy begins without a cache
+@pytest.mark.parametrize("code", programs())
+def test_a_program_in_the_docs_runs(code: str, coordd_server: Cluster, tmp_path: Path) -> None:
+    program = tmp_path / "test_program.py"
+    program.write_text(patient(code, ttl=600), encoding="utf-8")
+    command = [sys.executable, "-W", "error", str(program)]
+    if "\ndef test_" in code:
+        (tmp_path / "conftest.py").write_text('pytest_plugins = ["coordd.testing.fixtures"]\n', encoding="utf-8")
+        command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", str(tmp_path)]
+    if FOLLOWS in code:
+        assert "orders/1" in first_line(command, coordd_server)
+    else:
+        done = subprocess.run(command, env=coordd_server.environment, cwd=tmp_path, capture_output=True, text=True)
+        assert done.returncode == 0, done.stdout + done.stderr
+    checked = subprocess.run([sys.executable, "-m", "mypy", "--strict", str(program)], capture_output=True, text=True)
+    assert checked.returncode == 0, checked.stdout
+
+
+def first_line(command: list[str], server: Cluster) -> str:
+    """What it prints of the first order that it sees."""
+    command = [command[0], "-u", *command[1:]]
+    seen = threading.Event()
+
+    def order() -> None:
+        with server.client(timeout=60) as client:
+            number = 0
+            while not seen.wait(0.1):
+                number += 1
+                client.kv_put("orders/1", str(number))
+
+    ordering = threading.Thread(target=order)
+    with subprocess.Popen(command, env=server.environment, stdout=subprocess.PIPE, text=True) as process:
+        ordering.start()
+        assert process.stdout is not None
+        line = process.stdout.readline()
+        seen.set()
+        process.kill()
+    ordering.join()
+    return line

@@ -1,0 +1,151 @@
+"""What a recipe has taken before an error is told later, or given back: nobody else could have it."""
+
+import threading
+from collections.abc import Callable
+from contextlib import closing
+
+import pytest
+
+from coordd.client import Barrier, Client, RateLimit, Shards, WorkQueue
+from coordd.client._sync.lock import Lock
+from coordd.client._sync.members import Members
+from coordd.errors import (
+    ConflictError,
+    InvalidError,
+    LockTakenError,
+    NoAnswerError,
+    NoJobError,
+    OutcomeUnknownError,
+    TimedOutError,
+    request_error,
+)
+from coordd.messages.query import KvPair
+from coordd.processes.children import wait_for
+from coordd.testing import Cluster
+
+TTL = 600.0
+NOTHING = KvPair("", b"", 0, 0, 0, 0, 0)
+
+
+def fail_once(
+    monkeypatch: pytest.MonkeyPatch, of: type, name: str, error: Exception, when: Callable[..., bool] = lambda *_: True
+) -> None:
+    """The first call of this method for which `when` holds."""
+    work, left = getattr(of, name), [error]
+
+    def call(*arguments: object, **more: object) -> object:
+        if left and when(*arguments):
+            raise left.pop()
+        return work(*arguments, **more)
+
+    monkeypatch.setattr(of, name, call)
+
+
+@pytest.mark.parametrize("error", [TimedOutError("late"), OutcomeUnknownError("lost")])
+def test_shards_that_were_taken_before_an_error_are_told(
+    client: Client, monkeypatch: pytest.MonkeyPatch, error: Exception
+) -> None:
+    fail_once(monkeypatch, Lock, "acquire", error, lambda lock: lock.name == "index/2")
+    with Shards(client, "index", 4, ttl=TTL) as shards, closing(shards.changes()) as changes:
+        assert sorted(next(changes).gained) == [0, 1, 2, 3]
+
+
+def test_a_job_that_could_not_be_read_is_given_to_the_next(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    queue = WorkQueue(client, "mails", ttl=TTL)
+    queue.put("to Ann")
+    fail_once(monkeypatch, Client, "kv_get", TimedOutError("late"))
+    with pytest.raises(TimedOutError, match="late"):
+        queue.take()
+    with queue.take(wait=60) as job:
+        assert job.value == b"to Ann"
+
+
+def test_who_could_not_take_part_in_a_rate_has_no_part_of_it(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    fail_once(monkeypatch, Members, "_holders", TimedOutError("late"))
+    with pytest.raises(TimedOutError), RateLimit(client, "api", 20, ttl=TTL):
+        pass
+    with RateLimit(client, "api", 20, ttl=TTL) as limit:
+        assert limit.members == 1
+
+
+def test_numbers_that_make_no_sense_are_refused(client: Client) -> None:
+    for rate in (0.0, -1.0, float("nan")):
+        with pytest.raises(InvalidError, match="api"):
+            RateLimit(client, "api", rate)
+    with pytest.raises(InvalidError, match="import"):
+        Barrier(client, "import", 0)
+
+
+def test_the_longest_name_of_a_queue(client: Client) -> None:
+    """Jobs below a longer one could be put, and never be taken."""
+    queue = WorkQueue(client, "q" * 98)
+    queue.put("x")
+    with queue.take() as job:
+        assert job.value == b"x"
+    with pytest.raises(InvalidError):
+        WorkQueue(client, "q" * 99)
+
+
+def test_a_wait_in_vain_says_what_was_missing(client: Client, coordd_server: Cluster) -> None:
+    queue = WorkQueue(client, "mails", ttl=TTL)
+    with client.lock("nightly", ttl=TTL):
+        with pytest.raises(LockTakenError):
+            client.lock("nightly", ttl=TTL, wait=0.1).acquire()
+        with pytest.raises(NoJobError):
+            queue.take(wait=0.1)
+        coordd_server.leader().kill()
+        wait_for("the client having noticed", lambda: not client.connected, 60)
+        client.timeout = 0.5
+        with pytest.raises(NoAnswerError):
+            client.lock("nightly", ttl=TTL, wait=0.1).acquire()
+        with pytest.raises(NoAnswerError):
+            queue.take(wait=0.1)
+    assert all(issubclass(kind, TimedOutError) for kind in (LockTakenError, NoJobError, NoAnswerError))
+
+
+def test_a_deadline_of_the_servers_is_no_lock_and_no_job() -> None:
+    assert type(request_error(TimedOutError.code, "late")) is NoAnswerError
+
+
+def test_who_takes_part_with_another_number_is_refused(client: Client) -> None:
+    """And what has the same name and another purpose is no member."""
+    with RateLimit(client, "index", 20, ttl=TTL) as limit, Shards(client, "index", 4, ttl=TTL) as shards:
+        with pytest.raises(ConflictError, match="20 per second"), RateLimit(client, "index", 21, ttl=TTL):
+            pass
+        with pytest.raises(ConflictError, match="4 shards"), Shards(client, "index", 5, ttl=TTL):
+            pass
+        with closing(shards.changes()) as changes:
+            assert sorted(next(changes).gained) == [0, 1, 2, 3]
+        with RateLimit(client, "index", 20, ttl=TTL) as second:
+            assert (limit.per_second, second.members) == (20, 2)
+
+
+def test_a_permission_is_not_waited_for_too_long(client: Client) -> None:
+    with RateLimit(client, "api", 0.001, ttl=TTL) as limit:
+        limit.wait(timeout=0)
+        for _ in range(2):
+            with pytest.raises(TimedOutError, match="api"):
+                limit.wait(timeout=500)
+        limit.per_second = 1e9
+        with pytest.raises(TimedOutError):  # the first one is paid for at the old rate
+            limit.wait(timeout=0)
+
+
+def test_parties_on_one_host_are_two(client: Client) -> None:
+    first, second, other = (Barrier(client, "import", parties) for parties in (2, 2, 3))
+    with pytest.raises(TimedOutError):
+        first.arrive(wait=0)
+    arriving = threading.Thread(target=first.arrive, args=(60,))
+    arriving.start()
+    wait_for("one having arrived", lambda: b'arrived":["' in (client.kv_get("import") or NOTHING).value, 60)
+    with pytest.raises(ConflictError, match="2 parties, not 3"):
+        other.arrive(wait=60)
+    second.arrive(wait=60)
+    arriving.join()
+
+
+def test_keys_with_a_prefix_are_deleted_together(client: Client) -> None:
+    for key in ("app/a", "app/b/c", "apple"):
+        client.kv_put(key, "x")
+    client.kv_delete_prefix("app/")
+    assert client.kv_keys() == ("apple",)

@@ -1,0 +1,130 @@
+"""The recipes of docs/recipes.md as they stand there, on several hosts, of which some are killed or stand still."""
+
+import re
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from coordd.processes.children import wait_for
+from coordd.testing import Cluster
+from tests.unit.testing.programs import patient
+
+PAGE = Path(__file__).parents[3] / "docs" / "recipes.md"
+PATIENCE = 60.0
+
+Start = Callable[..., "Host"]
+
+
+class Host:
+    """One process that runs a program of the page. Work that would take a second lasts until `end_work`."""
+
+    def __init__(self, heading: str, folder: Path, environment: dict[str, str], *arguments: str) -> None:
+        section = PAGE.read_text(encoding="utf-8").partition(f"\n## {heading}")[2].partition("\n## ")[0]
+        found = re.search(r"```python\n(.*?)```", section, re.S)
+        assert found, heading
+        program = patient(found[1], ttl=12).replace("time.sleep(1)", "input()")
+        self._output = folder / f"output-{time.monotonic_ns()}"
+        with self._output.open("wb") as file:
+            command = [sys.executable, "-u", "-c", program, *arguments]
+            self.process = subprocess.Popen(
+                command, env=environment, stdin=subprocess.PIPE, stdout=file, stderr=subprocess.STDOUT
+            )
+
+    @property
+    def lines(self) -> list[str]:
+        """Whole ones: `print` writes its arguments one by one."""
+        return self._output.read_text(encoding="utf-8").rpartition("\n")[0].splitlines()
+
+    def end_work(self) -> None:
+        assert self.process.stdin is not None
+        self.process.stdin.write(b"\n")
+        self.process.stdin.flush()
+
+    def ended(self) -> list[str]:
+        """What it has printed, when it has ended well."""
+        assert self.process.wait(PATIENCE) == 0, self.lines
+        return self.lines
+
+
+@pytest.fixture
+def start(coordd_server: Cluster, tmp_path: Path) -> Iterator[Start]:
+    hosts: list[Host] = []
+
+    def begin(heading: str, *arguments: str) -> Host:
+        hosts.append(Host(heading, tmp_path, coordd_server.environment, *arguments))
+        return hosts[-1]
+
+    yield begin
+    for host in hosts:
+        host.process.kill()
+        host.process.communicate()
+
+
+def until(what: str, look: Callable[[], object]) -> None:
+    wait_for(what, lambda: bool(look()), PATIENCE)
+
+
+def test_a_nightly_job_is_done_once_though_its_host_dies(start: Start) -> None:
+    hosts = [start("Run a job once") for _ in range(3)]
+    until("one working", lambda: any("working" in host.lines for host in hosts))
+    worker = next(host for host in hosts if "working" in host.lines)
+    worker.process.kill()
+    hosts.remove(worker)
+    for host in hosts:
+        host.end_work()
+    assert sorted(host.ended() for host in hosts) == [["another host has done it"], ["working", "finished"]]
+
+
+def test_all_jobs_of_a_queue_are_done(start: Start, coordd_server: Cluster) -> None:
+    workers = [start("Work queue") for _ in range(3)]
+    done = [line for worker in workers for line in worker.ended()]
+    assert sorted(done) == ["nothing left"] * 3 + ["sending to Ann"] * 3
+    with coordd_server.client(timeout=PATIENCE) as client:
+        assert client.kv_keys("mails/") == ()
+
+
+def test_a_barrier_opens_when_all_have_arrived(start: Start) -> None:
+    first = [start("Barrier", name) for name in ("a", "b")]
+    until("two having begun", lambda: all(host.lines for host in first))
+    assert [host.lines for host in first] == [["load"], ["load"]]
+    last = start("Barrier", "c")
+    assert [host.ended() for host in (*first, last)] == [["load", "check"]] * 3
+
+
+def owned(host: Host) -> dict[int, int]:
+    """Shard → generation."""
+    found = {}
+    for line in host.lines:
+        word, shard, *generation = line.split()
+        if word == "begin":
+            found[int(shard)] = int(generation[0])
+        else:
+            del found[int(shard)]
+    return found
+
+
+def shared(hosts: list[Host]) -> bool:
+    """Whether the hosts have all shards, each a part."""
+    sizes = [len(owned(host)) for host in hosts]
+    return sum(sizes) == 12 and max(sizes) == 12 // len(hosts)
+
+
+def test_shards_are_handed_over_and_taken_from_the_dead(start: Start) -> None:
+    hosts = [start("Shard assignment")]
+    until("one owner of all", lambda: shared(hosts))
+    before = owned(hosts[0])
+    hosts += [start("Shard assignment"), start("Shard assignment")]
+    until("three owners", lambda: shared(hosts))
+    assert all(generation > before[shard] for host in hosts[1:] for shard, generation in owned(host).items())
+    hosts.pop().process.kill()
+    until("the rest having all", lambda: shared(hosts))
+    stopped = hosts.pop()
+    lost = owned(stopped)
+    stopped.process.send_signal(signal.SIGSTOP)
+    until("one having all", lambda: shared(hosts))
+    assert all(owned(hosts[0])[shard] > generation for shard, generation in lost.items())

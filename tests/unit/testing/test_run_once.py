@@ -1,0 +1,71 @@
+"""Work of `run_once` and `coordctl lock --once`: each turn once, whoever comes late, and whichever version has done the others."""
+
+import pytest
+
+from coordd.client import Client, run_once
+from coordd.client.runs import are_done, with_turn
+from coordd.errors import InvalidError
+from coordd.messages.query import KvPair
+from coordd.testing import Cluster
+from tests.unit.cli.small_cluster import coordctl
+
+
+def test_a_host_that_comes_late_does_no_turn_again(client: Client, coordd_server: Cluster) -> None:
+    done = []
+    for turn in ("21", "22", "21", "22", "20", "22", "21", "20"):
+        run_once(client, "nightly", turn, lambda _, turn=turn: done.append(turn), ttl=600)  # type: ignore[misc]
+    assert done == ["21", "22", "20"]
+    for turn in ("22", "23", "21", "23"):
+        line = ("lock", "nightly", "--once", turn, "--", "echo", "working")
+        ran = coordctl(*line, environment=coordd_server.environment)
+        assert ("working" in ran.stdout) == (turn not in done), ran.stderr
+        done.append(turn)
+
+
+def test_a_turn_that_can_not_be_written_down_is_not_begun(client: Client, coordd_server: Cluster) -> None:
+    line = ("lock", "nightly", "--once", "\udcff", "--", "echo", "working")
+    ran = coordctl(*line, environment=coordd_server.environment)
+    assert (ran.returncode > 0, ran.stdout) == (True, ""), ran.stderr
+    with pytest.raises(InvalidError):
+        run_once(client, "nightly", "\udcff", lambda _: pytest.fail("begun"))
+
+
+def test_turns_of_an_earlier_version_count_and_it_sees_the_last(client: Client) -> None:
+    """It knows the key NAME/.done alone."""
+
+    def run(turn: str) -> bool:
+        return run_once(client, "job", turn, lambda _: None, ttl=600)
+
+    def run_earlier_version(turn: str) -> bool:
+        last = client.kv_get("job/.done")
+        return (last is None or last.value != turn.encode()) and client.kv_put("job/.done", turn).ok
+
+    assert run("1")
+    assert not run_earlier_version("1")
+    assert run_earlier_version("2")
+    assert [run("1"), run("2"), run("3"), run("2")] == [False, False, True, False]
+    assert not run_earlier_version("3")
+
+
+def test_turns_are_forgotten_with_the_key_of_the_last_one(client: Client) -> None:
+    for _ in range(2):
+        assert run_once(client, "job", "1", lambda _: None, ttl=600)
+        assert run_once(client, "job", "2", lambda _: None, ttl=600)
+        assert not run_once(client, "job", "1", lambda _: None, ttl=600)
+        client.kv_delete("job/.done")
+
+
+def test_what_is_remembered_has_a_limit() -> None:
+    done: tuple[str, ...] = ()
+    for number in range(1500):
+        done = remembered(done, str(number))
+    assert done == tuple(map(str, range(500, 1500)))
+    assert remembered(done, "x" * 100_000) == ("x" * 100_000,)
+
+
+def remembered(done: tuple[str, ...], turn: str) -> tuple[str, ...]:
+    return are_done(pair(turn.encode()), pair(with_turn(done, turn)))
+
+
+def pair(value: bytes) -> KvPair:
+    return KvPair("key", value, 0, 1, 1, 0, 1)
