@@ -13,7 +13,7 @@ from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import replace
 
 from coordd.access.host_proofs import proofs_of_host
-from coordd.backoff import Pause
+from coordd.backoff import Backoff
 from coordd.client.aio import AsyncClient
 from coordd.errors import CoorddError, InUseError
 from coordd.messages.client import AgentBeat, ServerInfo, Servers, ServersRequest
@@ -26,9 +26,9 @@ from coordd_agent.access.authorizers import Authorizers
 from coordd_agent.access.enrolment import Enrolment
 from coordd_agent.access.local_permissions import may_see_server
 from coordd_agent.access.tokens import OwnToken, Tokens
-from coordd_agent.catalog.anti_entropy import Syncer
+from coordd_agent.catalog.anti_entropy import AntiEntropy
 from coordd_agent.catalog.diff import LocalNode
-from coordd_agent.catalog.heartbeats import Beats
+from coordd_agent.catalog.heartbeats import Heartbeats
 from coordd_agent.catalog.host import Host
 from coordd_agent.catalog.locality import here_of, inherited
 from coordd_agent.catalog.overlay import LocalOverlay
@@ -50,7 +50,7 @@ from coordd_agent.httpserver.rate_limit import Rates
 from coordd_agent.httpserver.server import HttpServer
 from coordd_agent.httpserver.server import bind as bind_http
 from coordd_agent.httpserver.tls import Certificates
-from coordd_agent.info import Figures
+from coordd_agent.info import Metrics
 from coordd_agent.internal_errors import contained
 from coordd_agent.log_monitor import RecentLog
 from coordd_agent.requests.agent_info import AboutAgent
@@ -60,7 +60,7 @@ from coordd_agent.requests.dispatch import Requests
 from coordd_agent.requests.local import LocalSocket
 from coordd_agent.requests.local_requests import LocalRequests
 from coordd_agent.services.container_engine import ContainerEngine
-from coordd_agent.services.persistence import Keeper
+from coordd_agent.services.persistence import Persistence
 from coordd_agent.services.registrar import CriticalServices, Registrar
 from coordd_agent.services.registry import Registry
 from coordd_agent.services.runner import CheckRunner
@@ -101,7 +101,7 @@ class Agent:
         self._etcd_socket = etcd.listen(settings.etcd)
         self._etcd_certificates = Certificates(tls, ("h2", "http/1.1"), let_all_in=True) if settings.etcd.tls else None
         self._audit_file = open_audit(settings.audit)
-        self._keeper = Keeper(settings.data_dir)
+        self._keeper = Persistence(settings.data_dir)
         self._registry = Registry(self._registry_changed, self._keeper.save_results_soon, inherited(settings))
         name = settings.node or self._keeper.node_name(socket.gethostname())
         self._given = first_servers(settings)
@@ -110,8 +110,8 @@ class Agent:
         node = self._host.node
         run = self._run = self._keeper.new_run()
         self._client = self._make_client(remembered)
-        self._rights = OwnToken(self._client, on_answer=lambda: self._cache.renew())
-        self._syncer = Syncer(
+        self._permissions = OwnToken(self._client, on_answer=lambda: self._cache.renew())
+        self._syncer = AntiEntropy(
             node,
             self._registry,
             self._client,
@@ -124,12 +124,12 @@ class Agent:
         self._syncer.on_stall_change = self._overlay.stall_changed
         self._authorizers = Authorizers(self._client)
         self._open_cache()
-        self._beats = Beats(
+        self._heartbeats = Heartbeats(
             AgentBeat(node.name, node.node_id, run.id),
             self._client,
             on_taken=self._contact,
             on_unknown=self._syncer.node_unknown,
-            on_denied=self._rights.ask_again,
+            on_denied=self._permissions.ask_again,
             on_conflict=self._syncer.node_lost,
             on_resumed=self._syncer.changed,
         )
@@ -179,11 +179,11 @@ class Agent:
             self._tokens,
             self._settings_file,
             client=self._client,
-            rights=self._rights,
+            rights=self._permissions,
             registry=self._registry,
             registrar=self._registrar,
             syncer=self._syncer,
-            beats=self._beats,
+            beats=self._heartbeats,
             cache=self._cache,
             log=self._log,
         )
@@ -198,12 +198,12 @@ class Agent:
             self._client, self._subscriptions, self._authorizers, self._local_requests, self._spawn
         )
         self._datacenters = Datacenters(self._settings.dns.datacenter, self._client, self._spawn)
-        self._figures = Figures(
+        self._metrics = Metrics(
             node=self._host.node.name,
             dns=self._settings.dns,
             client=self._client,
-            beats=self._beats,
-            rights=self._rights,
+            beats=self._heartbeats,
+            rights=self._permissions,
             registry=self._registry,
             syncer=self._syncer,
             cache=self._cache,
@@ -212,15 +212,15 @@ class Agent:
             subscriptions=self._subscriptions,
         )
         if self._etcd_socket is not None:
-            self._figures.is_etcd_ready = lambda: False  # the HTTP API opens before etcd's
+            self._metrics.is_etcd_ready = lambda: False  # the HTTP API opens before etcd's
         relay = Relay(self._subscriptions, self._spawn)
         path = self._settings.local_socket
         path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
-        self._local = LocalSocket(path, self._requests, self._figures.info, relay, self._spawn)
+        self._local = LocalSocket(path, self._requests, self._metrics.info, relay, self._spawn)
 
     async def run(self, stop: asyncio.Event, ready: Callable[[], None] = lambda: None) -> None:
         """Serve until `stop` is set or a task fails. `ready` is called when all is open."""
-        self._control.end = stop.set
+        self._control.close = stop.set
         try:
             async with asyncio.TaskGroup() as self._tasks:
                 await self._serve(stop, ready)
@@ -260,7 +260,7 @@ class Agent:
         ):
             self._start(forever)
         socket = self._settings.containers.socket
-        self._spawn(ContainerEngine(socket, self._registrar, self._local_requests.demand_for_http).run())
+        self._spawn(ContainerEngine(socket, self._registrar, self._local_requests.require_for_http).run())
         self._runner.follow(time.time())
         if self._registry.services:
             # The last run of the agent has put this host into maintenance. Until the catalog shows
@@ -275,23 +275,23 @@ class Agent:
         async with contextlib.AsyncExitStack() as stack:
             for pair in self._dns_sockets:
                 dns = await stack.enter_async_context(DnsServer(self._resolver, pair, self._spawn))
-                self._figures.dns_servers.append(dns)
+                self._metrics.dns_servers.append(dns)
             for listener in self._http_sockets:
                 http = self._http_server(listener)
-                self._figures.http_servers.append(await stack.enter_async_context(http))
+                self._metrics.http_servers.append(await stack.enter_async_context(http))
             self._control.reload_certificates = self._reload_certificates
             if (certificates := self._certificates) is not None:
                 for listener in self._https_sockets:
                     https = self._http_server(listener, certificates)
-                    self._figures.http_servers.append(await stack.enter_async_context(https))
-                self._figures.certificates = certificates
+                    self._metrics.http_servers.append(await stack.enter_async_context(https))
+                self._metrics.certificates = certificates
                 self._start(certificates.remind())
             if self._etcd_socket is not None:
                 api = self._etcd_server(self._etcd_socket)
-                self._figures.http_servers.append(await stack.enter_async_context(api))
+                self._metrics.http_servers.append(await stack.enter_async_context(api))
             facts = {
                 "node": self._host.node.name,
-                "dns": self._figures.dns_address,
+                "dns": self._metrics.dns_address,
                 "socket": str(self._settings.local_socket),
             }
             log.info("ready", extra={"facts": facts})
@@ -329,13 +329,13 @@ class Agent:
                 self._control.enrolled,
                 (self._run.id, *self._run.before, *proofs_of_host()),
             )
-            self._figures.enrolment = enrolment
+            self._metrics.enrolment = enrolment
             self._start(self._keep_enrolled(enrolment))
             if not self._tokens.agent:
                 await enrolment.tried.wait()
         for forever in (
             self._send_heartbeats(),
-            self._rights.run(),
+            self._permissions.run(),
             self._syncer.run(),
             self._host.look_for_twins(self._client),
         ):
@@ -344,18 +344,18 @@ class Agent:
     async def _send_heartbeats(self) -> None:
         """Update the catalog first: a heartbeat revives a failed node with the results from before the restart."""
         await self._syncer.push(_FIRST_HEARTBEAT_S)
-        await self._beats.run()
+        await self._heartbeats.run()
 
     async def _keep_enrolled(self, enrolment: Enrolment) -> None:
         """Get a token for this agent, and a new one if the cluster refuses it, as after a restore without it."""
         while True:
             await enrolment.run()
-            self._rights.refused.clear()
-            await self._rights.refused.wait()
+            self._permissions.refused.clear()
+            await self._permissions.refused.wait()
 
     def _is_enrolling(self) -> bool:
         """Return whether the agent waits for its first token, and has not been refused."""
-        enrolment = self._figures.enrolment
+        enrolment = self._metrics.enrolment
         if enrolment is None or enrolment.problem:
             return False
         return not (self._tokens.agent and enrolment.tried.is_set())  # a saved secret may not be valid yet
@@ -367,12 +367,12 @@ class Agent:
             node.node_id,
             node.meta,
             self._settings.dns.datacenter,
-            self._rights,
+            self._permissions,
             self._local_requests,
             self._control,
-            self._beats,
+            self._heartbeats,
             lambda: self._servers,
-            self._figures,
+            self._metrics,
             here=self._here,
             page_enabled=settings.ui,
             dashboard_url=settings.dashboard_url,
@@ -428,7 +428,7 @@ class Agent:
             self._audit,
             lambda: self._host.node.address,
         )
-        self._figures.is_etcd_ready = api.is_ready
+        self._metrics.is_etcd_ready = api.is_ready
         self._start(api.enable_history(self._is_enrolling))
         limits = self._settings.http or HttpSettings()
         return api.server(listener, limits, self._browsers(limits, self._etcd_certificates), self._etcd_certificates)
@@ -452,12 +452,12 @@ class Agent:
             self._client.also_ask(self._reserve)
 
     async def _list_servers(self) -> None:
-        backoff = Pause(0.5, _LIST_SERVERS_S)
+        backoff = Backoff(0.5, _LIST_SERVERS_S)
         while True:
             try:
                 await self._ask_for_servers()
             except CoorddError:
-                await asyncio.sleep(backoff.spread())
+                await asyncio.sleep(backoff.next_with_jitter())
                 continue
             backoff.reset()
             await self._show_servers()
@@ -470,7 +470,7 @@ class Agent:
 
     async def _follow_acl(self) -> None:
         """Discard cached permissions when a token, role or policy changes. That needs no permission."""
-        backoff = Pause(0.5, _LIST_SERVERS_S)
+        backoff = Backoff(0.5, _LIST_SERVERS_S)
         while True:
             with contextlib.suppress(CoorddError):
                 async with contextlib.aclosing(self._client.subscribe(ResolveToken(), token="")) as changes:
@@ -482,9 +482,9 @@ class Agent:
                         self._authorizers.forget()
                         # The server that is asked next may not know of the change yet.
                         asyncio.get_running_loop().call_later(LAG_S, self._authorizers.forget)
-                        self._rights.look_soon()
+                        self._permissions.look_soon()
                         await self._show_servers()
-            await asyncio.sleep(backoff.spread())
+            await asyncio.sleep(backoff.next_with_jitter())
 
     async def _show_servers(self) -> None:
         """Show in DNS, as instances of `consul`, the servers that its token may see."""
@@ -505,7 +505,7 @@ class Agent:
 
     def _dns_trusted(self) -> bool:
         """Return whether rows that are hidden from DNS are hidden on purpose."""
-        return self._tokens.dns is not None or self._rights.trusted()
+        return self._tokens.dns is not None or self._permissions.trusted()
 
     async def _sweep(self) -> None:
         while True:
@@ -526,7 +526,7 @@ class Agent:
         self._start(self._keeper.save_run(run))
         self._last_known.changed()
         self._host.look_for_twins_soon()
-        self._beats.beat_now()
+        self._heartbeats.heartbeat_now()
 
     async def _describe_host(self) -> LocalNode:
         if not self._servers:
@@ -540,7 +540,7 @@ class Agent:
     def _contact(self, at: float) -> None:
         if self._servers and self._follow_address():
             self._syncer.changed()
-        self._cache.contact(at, self._beats.interval)
+        self._cache.contact(at, self._heartbeats.interval)
         self._subscriptions.contact(at)
 
     def _view_changed(self, query: AnyQuery) -> None:

@@ -13,7 +13,7 @@ from coordd_agent.internal_errors import answerable
 T = TypeVar("T")
 
 
-class Later(Generic[T]):
+class Future(Generic[T]):
     __slots__ = ("_result", "_waiting", "here")
 
     def __init__(self) -> None:

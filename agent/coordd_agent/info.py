@@ -10,11 +10,11 @@ from coordd.messages.query import ListNodes, NodeCatalog, ServiceHealth
 from coordd.version import version
 from coordd_agent.access.enrolment import Enrolment
 from coordd_agent.access.tokens import OwnToken
-from coordd_agent.catalog.anti_entropy import Syncer
-from coordd_agent.catalog.heartbeats import Beats
+from coordd_agent.catalog.anti_entropy import AntiEntropy
+from coordd_agent.catalog.heartbeats import Heartbeats
 from coordd_agent.cluster.cache import Cache
 from coordd_agent.cluster.client import ClusterClient
-from coordd_agent.cluster.remote import AnyQuery, DistantQuery
+from coordd_agent.cluster.remote import AnyQuery, RemoteQuery
 from coordd_agent.cluster.subscriptions import Subscriptions
 from coordd_agent.dns.resolver import Resolver
 from coordd_agent.dns.server import DnsServer
@@ -31,14 +31,14 @@ VERSION = version()
 
 
 @dataclass
-class Figures:
+class Metrics:
     node: str
     dns: DnsSettings
     client: ClusterClient
-    beats: Beats
+    beats: Heartbeats
     rights: OwnToken
     registry: Registry
-    syncer: Syncer
+    syncer: AntiEntropy
     cache: Cache
     resolver: Resolver
     requests: Requests
@@ -65,7 +65,7 @@ class Figures:
     def info(self) -> Info:
         now = time.monotonic()
         ages = self.cache.ages()
-        figures: dict[str, str | int | float | bool] = {
+        metrics: dict[str, str | int | float | bool] = {
             "kind": "agent",
             "version": VERSION,
             "node": self.node,
@@ -87,12 +87,12 @@ class Figures:
             "uptime_ms": int((now - self.started_at) * 1000),
         }
         if self.rights.acl_enabled is not None:
-            figures["acl_enabled"] = self.rights.acl_enabled
+            metrics["acl_enabled"] = self.rights.acl_enabled
         if self.is_etcd_ready is not None:
-            figures["etcd_ready"] = self.is_etcd_ready()
+            metrics["etcd_ready"] = self.is_etcd_ready()
         if self.certificates is not None and (expires_at := self.certificates.expires_at) is not None:
-            figures["certificate_expires_ms"] = int(max(0.0, expires_at - time.time()) * 1000)
-        return Info(figures | dict(view_ages(ages)))
+            metrics["certificate_expires_ms"] = int(max(0.0, expires_at - time.time()) * 1000)
+        return Info(metrics | dict(view_ages(ages)))
 
     def _of_registry(self, now: float) -> dict[str, str | int]:
         statuses = [state.status for state in self.registry.checks.values()]
@@ -147,7 +147,7 @@ def view_ages(ages: Mapping[AnyQuery, float]) -> Iterator[tuple[str, int]]:
 
 def _name(query: AnyQuery) -> str:
     match query:
-        case DistantQuery(datacenter=datacenter, query=asked):
+        case RemoteQuery(datacenter=datacenter, query=asked):
             return f"{datacenter}.{_name(asked)}"
         case ServiceHealth(service=service):
             return f"service.{service}"

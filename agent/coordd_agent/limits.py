@@ -53,13 +53,13 @@ record_refusal = REFUSALS.record
 class Quota(Places):
     """`Places` whose refusals are recorded under the name `limit`."""
 
-    def __init__(self, limit: str, most: int, what: str, trusts: Callable[[Any], bool] = lambda name: False) -> None:
-        super().__init__(most, what, trusts)
+    def __init__(self, limit: str, maximum: int, what: str, trusts: Callable[[Any], bool] = lambda name: False) -> None:
+        super().__init__(maximum, what, trusts)
         self._limit = limit
 
     def take(self, caller: Caller, count: int = 1, *, trusted: bool = False) -> None:
         try:
             super().take(caller, count, trusted=trusted)
         except BusyError as error:
-            record_refusal(self._limit, f"{error.text} (limit: {self.most})")
+            record_refusal(self._limit, f"{error.text} (limit: {self.maximum})")
             raise

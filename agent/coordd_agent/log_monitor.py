@@ -18,9 +18,9 @@ LEVELS = {
     "error": logging.ERROR,
 }
 """Consul's names of the log levels."""
-MOST_LINES = 512
+MAX_LINES = 512
 """How many lines are kept. A slow reader misses some."""
-MOST_CHARACTERS = 256 * 1024
+MAX_CHARACTERS = 256 * 1024
 """Size of one answer, not counting its last line."""
 _NAMES = {"WARNING": "WARN", "CRITICAL": "ERROR"}
 
@@ -51,7 +51,7 @@ class RecentLog(logging.Handler):
         super().__init__()
         self.last = 0
         """Number of the newest line. The first line has the number 1."""
-        self._lines: deque[_Line] = deque(maxlen=MOST_LINES)
+        self._lines: deque[_Line] = deque(maxlen=MAX_LINES)
         self._changed = asyncio.Event()
         self._loop = asyncio.get_running_loop()
         logging.getLogger().addHandler(self)
@@ -82,7 +82,7 @@ class RecentLog(logging.Handler):
             if after and self._lines and self._lines[0].number > after + 1:
                 lines.append(f"[{self._lines[0].number - after - 1} lines dropped: read faster]")
             for line in self._lines:
-                if line.number > after and size < MOST_CHARACTERS:
+                if line.number > after and size < MAX_CHARACTERS:
                     after = line.number
                     if line.level >= level:
                         lines.append(line.shown(as_json))

@@ -96,17 +96,19 @@ class ServiceTtl:
     """[[dns.service_ttl]]: how long resolvers may cache a service's records."""
 
     name: str = setting("the service, its beginning followed by *, or * for all", form=TTL_NAME)
-    ttl_s: int = setting("TTL of its records", unit="s", least=0, most=MAX_TTL_S)
+    ttl_s: int = setting("TTL of its records", unit="s", minimum=0, maximum=MAX_TTL_S)
 
 
 @table
 class SoaSettings:
     """[dns.soa]: the times in the zone's SOA record."""
 
-    refresh_s: int = setting("refresh", default=3_600, unit="s", least=0, most=MAX_TTL_S)
-    retry_s: int = setting("retry", default=600, unit="s", least=0, most=MAX_TTL_S)
-    expire_s: int = setting("expire", default=86_400, unit="s", least=0, most=MAX_TTL_S)
-    minimum_ttl_s: int = setting("how long a negative answer may be kept", default=0, unit="s", least=0, most=MAX_TTL_S)
+    refresh_s: int = setting("refresh", default=3_600, unit="s", minimum=0, maximum=MAX_TTL_S)
+    retry_s: int = setting("retry", default=600, unit="s", minimum=0, maximum=MAX_TTL_S)
+    expire_s: int = setting("expire", default=86_400, unit="s", minimum=0, maximum=MAX_TTL_S)
+    minimum_ttl_s: int = setting(
+        "how long a negative answer may be kept", default=0, unit="s", minimum=0, maximum=MAX_TTL_S
+    )
 
 
 @table
@@ -118,23 +120,23 @@ class DnsSettings:
     datacenter: str = setting("the label that may follow a kind: web.service.dc1.coord", default="dc1", form=NAME)
     domain: str = setting("names end in this", default="coord", form=FQDN)
     alt_domain: str = setting('names may end in this as well; "" for none', default="consul", form=OPTIONAL_FQDN)
-    node_ttl_s: int = setting("TTL of nodes' records", default=0, unit="s", least=0, most=MAX_TTL_S)
+    node_ttl_s: int = setting("TTL of nodes' records", default=0, unit="s", minimum=0, maximum=MAX_TTL_S)
     service_ttl: tuple[ServiceTtl, ...] = setting(
         "TTL of services' records; 0 for those not listed; the longest name that fits counts", default=()
     )
     only_passing: bool = setting("leave out instances in state warning, too", default=False)
     udp_answer_limit: int = setting(
-        "records in a UDP answer to a resolver that takes 512 bytes", default=3, unit="records", least=1, most=8
+        "records in a UDP answer to a resolver that takes 512 bytes", default=3, unit="records", minimum=1, maximum=8
     )
     udp_max_bytes: int = setting(
         "largest UDP answer to another host, however much it takes: larger ones travel in fragments, which get lost",
         default=1_232,
         unit="bytes",
-        least=512,
-        most=65_467,
+        minimum=512,
+        maximum=65_467,
     )
     a_record_limit: int = setting(
-        "A and AAAA records in any answer; 0 for no limit", default=0, unit="records", least=0, most=65_535
+        "A and AAAA records in any answer; 0 for no limit", default=0, unit="records", minimum=0, maximum=65_535
     )
     enable_truncate: bool = setting(
         "set the TC bit also when only some of a service's instances fit into a UDP answer", default=False
@@ -158,12 +160,12 @@ class DnsSettings:
         "metadata of nodes that says in which zone they are: instances in this host's zone come first; empty for none",
         default="zone",
     )
-    least_answered_percent: int = setting(
+    min_answered_percent: int = setting(
         "if failing checks leave fewer of a service's instances than this, all are answered; 0 for off",
         default=0,
         unit="percent",
-        least=0,
-        most=100,
+        minimum=0,
+        maximum=100,
     )
     token_file: Path | None = setting(
         "file with the token that answers are found with, empty for the anonymous one; the agent's own if left out; "
@@ -177,28 +179,40 @@ class DnsSettings:
         "which recursor is asked first", default="sequential", choices=("sequential", "random")
     )
     recursor_timeout_ms: int = setting(
-        "after which the next recursor is asked", default=2_000, unit="ms", least=10, most=60_000
+        "after which the next recursor is asked", default=2_000, unit="ms", minimum=10, maximum=60_000
     )
     recursion_networks: tuple[str, ...] = setting(
         "whose questions go to the recursors; all others are refused", default=("127.0.0.0/8", "::1/128"), form=NETWORK
     )
     max_wait_ms: int = setting(
-        "how long a query waits for the first view of what it asks for", default=1_000, unit="ms", least=0, most=30_000
+        "how long a query waits for the first view of what it asks for",
+        default=1_000,
+        unit="ms",
+        minimum=0,
+        maximum=30_000,
     )
     max_waiting: int = setting(
-        "queries that wait at once; beyond it they get no answer", default=256, unit="queries", least=1, most=65_536
+        "queries that wait at once; beyond it they get no answer",
+        default=256,
+        unit="queries",
+        minimum=1,
+        maximum=65_536,
     )
-    packed_entries: int = setting("finished answers kept", default=8_192, unit="entries", least=16, most=1_000_000)
-    packed_bytes: int = setting(
+    packet_cache_entries: int = setting(
+        "finished answers kept", default=8_192, unit="entries", minimum=16, maximum=1_000_000
+    )
+    packet_cache_bytes: int = setting(
         "memory for finished answers, for TCP, UDP and UDP of this host each",
         default=16 * MIB,
         unit="bytes",
-        least=64 * KIB,
-        most=1024 * MIB,
+        minimum=64 * KIB,
+        maximum=1024 * MIB,
     )
-    tcp_connections: int = setting("TCP connections at once", default=128, unit="connections", least=1, most=65_536)
+    tcp_connections: int = setting(
+        "TCP connections at once", default=128, unit="connections", minimum=1, maximum=65_536
+    )
     tcp_idle_ms: int = setting(
-        "silence after which a TCP connection is closed", default=10_000, unit="ms", least=100, most=600_000
+        "silence after which a TCP connection is closed", default=10_000, unit="ms", minimum=100, maximum=600_000
     )
     soa: SoaSettings = setting("times in the SOA record", default=SoaSettings())
 
@@ -246,29 +260,29 @@ class HttpSettings:
     )
     more_addresses: tuple[str, ...] = setting("others at which it answers as well", default=(), form=ADDRESS)
     idle_s: int = setting(
-        "silence after which a connection without a request is closed", default=120, unit="s", least=1, most=3_600
+        "silence after which a connection without a request is closed", default=120, unit="s", minimum=1, maximum=3_600
     )
     connections: int = setting(
         "connections at once; all APIs together use at most three quarters of the file descriptors",
         default=20_000,
         unit="connections",
-        least=16,
-        most=1_000_000,
+        minimum=16,
+        maximum=1_000_000,
     )
     connections_per_address: int = setting(
         "of them from one other host; with the default, etcd's API allows three quarters of `connections`",
         default=200,
         unit="connections",
-        least=1,
-        most=1_000_000,
+        minimum=1,
+        maximum=1_000_000,
     )
     requests_per_s: int = setting(
         "requests a second of one token, and of one other host; beyond, the answer is 429; 0 for no limit, and none "
         "for management tokens",
         default=0,
         unit="requests",
-        least=0,
-        most=1_000_000,
+        minimum=0,
+        maximum=1_000_000,
     )
     hosts: tuple[str, ...] = setting(
         "names under which programs ask this agent, besides addresses, names without a dot, its node's names in DNS, and over TLS "
@@ -304,8 +318,8 @@ class EtcdSettings:
         "an idle watch that wants to know its position is told it this often; 5 for Kubernetes' API server",
         default=600,
         unit="s",
-        least=1,
-        most=86_400,
+        minimum=1,
+        maximum=86_400,
     )
 
 
@@ -313,22 +327,24 @@ class EtcdSettings:
 class CacheSettings:
     """[cache]: the cache of query results that this host uses."""
 
-    max_entries: int = setting("views kept", default=1_024, unit="entries", least=1, most=15_000)
-    max_absent: int = setting("views kept of names that do not exist", default=256, unit="entries", least=1, most=4_000)
-    max_bytes: int = setting("memory for views", default=32 * MIB, unit="bytes", least=64 * KIB, most=1024 * MIB)
+    max_entries: int = setting("views kept", default=1_024, unit="entries", minimum=1, maximum=15_000)
+    max_absent: int = setting(
+        "views kept of names that do not exist", default=256, unit="entries", minimum=1, maximum=4_000
+    )
+    max_bytes: int = setting("memory for views", default=32 * MIB, unit="bytes", minimum=64 * KIB, maximum=1024 * MIB)
     idle_s: int = setting(
         "time without use after which a view ends; never while no server is reachable",
         default=600,
         unit="s",
-        least=1,
-        most=604_800,
+        minimum=1,
+        maximum=604_800,
     )
     max_stale_ms: int = setting(
         "age above which a view is no longer answered from; 0 for no limit",
         default=0,
         unit="ms",
-        least=0,
-        most=7 * 86_400_000,
+        minimum=0,
+        maximum=7 * 86_400_000,
     )
 
 
@@ -369,14 +385,14 @@ class SyncSettings:
     """[sync]: how the catalog is kept up to date with what is registered here."""
 
     interval_s: float = setting(
-        "how often the catalog is compared, besides at each change", default=60.0, unit="s", least=1, most=3_600
+        "how often the catalog is compared, besides at each change", default=60.0, unit="s", minimum=1, maximum=3_600
     )
     output_interval_s: float = setting(
         "least time between two writes of a check whose output alone changed",
         default=300.0,
         unit="s",
-        least=0,
-        most=86_400,
+        minimum=0,
+        maximum=86_400,
     )
 
 

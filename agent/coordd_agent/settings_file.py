@@ -7,7 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from coordd.errors import ConfigError, StorageError
-from coordd.processes.audit_file import demand_writable
+from coordd.processes.audit_file import require_writable
 from coordd.processes.file_access import is_file
 from coordd.settings.config import differences
 from coordd.settings.environment import AGENT, load_settings
@@ -31,13 +31,13 @@ def read_settings(file: Path | None) -> AgentSettings:
     return load_settings(AgentSettings, file, AGENT)
 
 
-def demand_startable(settings: AgentSettings) -> None:
+def require_startable(settings: AgentSettings) -> None:
     """Raises: ConfigError or StorageError if the agent would not start with these settings."""
     Tokens(settings)
     definition_files(settings.services_dir)
     if settings.http is not None and settings.http.tls.address:
         Certificates(settings.http.tls)
-    demand_writable(settings.audit)
+    require_writable(settings.audit)
 
 
 def faults_in_configuration(file: Path | None, with_files: bool = True) -> list[str]:
@@ -47,7 +47,7 @@ def faults_in_configuration(file: Path | None, with_files: bool = True) -> list[
         settings = read_settings(file)
         if not with_files:
             return []
-        demand_startable(settings)
+        require_startable(settings)
     except (ConfigError, StorageError) as error:
         return [str(error)]
     return faults_in_definitions(settings.services_dir)
@@ -85,7 +85,7 @@ class SettingsFile:
         would not start with it; nothing has changed then."""
         new = self._read()
         if new != self._started:
-            demand_startable(new)
+            require_startable(new)
         before, self._last = self._last, new
         if [key for key in differences(before, new) if _is_used(key)]:
             kept = {name: getattr(self._started.dns, name) for name in KEPT}

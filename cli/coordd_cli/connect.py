@@ -200,7 +200,7 @@ def _reachable(resolved: Resolved, lasting: bool) -> Resolved:
     the agent's default socket is sent to its HTTP address. Raises: TransportError if there is no
     agent. The client library would try until the timeout."""
     if resolved.direct and not (lasting or resolved.over_http):
-        _demand_resolved(resolved)
+        _require_resolved(resolved)
     if resolved.direct or resolved.over_http:
         return resolved
     path, source = _agent_socket(resolved), resolved.source("agent")
@@ -209,7 +209,7 @@ def _reachable(resolved: Resolved, lasting: bool) -> Resolved:
     if is_denied and resolved.settings.agent is None:
         other = resolved.with_http(DEFAULT_HTTP)
         if not lasting:
-            _demand_http(other, path)
+            _require_http(other, path)
         return other
     if fault is None or lasting:
         return resolved
@@ -221,7 +221,7 @@ def _reachable(resolved: Resolved, lasting: bool) -> Resolved:
     ) from fault
 
 
-def _demand_resolved(resolved: Resolved) -> None:
+def _require_resolved(resolved: Resolved) -> None:
     """Raise ConfigError if the name of no server can be resolved."""
     faults = []
     for server in resolved.servers:
@@ -243,7 +243,7 @@ def _socket_fault(path: Path) -> OSError | None:
     return None
 
 
-def _demand_http(resolved: Resolved, path: Path) -> None:
+def _require_http(resolved: Resolved, path: Path) -> None:
     """Raise TransportError if no agent answers over HTTP, before anybody there gets the token."""
     client = _client(resolved)
     try:

@@ -36,12 +36,12 @@ def is_output(path: Path) -> bool:
 def aside_of(path: Path) -> Iterator[Path]:
     """Make an empty temporary file for `take_place`, which only this user can read. It is in the
     folder of `path` if possible, and is removed at the end. Raises: OSError."""
-    folder, name = None, path.name
+    directory, name = None, path.name
     if is_replaceable(path):
         target = path.resolve()  # a symbolic link stays, and what it names is replaced
         if not exists(target) or os.access(target.parent, os.W_OK):
-            folder, name = target.parent, target.name
-    descriptor, aside = tempfile.mkstemp(prefix=f".{name}.", dir=folder)
+            directory, name = target.parent, target.name
+    descriptor, aside = tempfile.mkstemp(prefix=f".{name}.", dir=directory)
     os.close(descriptor)
     try:
         yield Path(aside)
@@ -73,7 +73,7 @@ def write_new(path: Path, content: bytes, mode: int = 0o600) -> None:
         file.write(content)
 
 
-def demand_writable(path: Path) -> None:
+def require_writable(path: Path) -> None:
     """Raise ConfigError if `replace_file` would fail, as far as permissions tell."""
     try:
         path.stat()
@@ -81,9 +81,9 @@ def demand_writable(path: Path) -> None:
         pass
     except OSError as error:
         raise ConfigError(f"{path} can't be written: {error.strerror}") from error
-    folder = path.resolve().parent
-    if not os.access(folder, os.W_OK) and not os.access(path, os.W_OK):
-        raise ConfigError(f"{path} can't be written: {folder} is no folder of yours")
+    directory = path.resolve().parent
+    if not os.access(directory, os.W_OK) and not os.access(path, os.W_OK):
+        raise ConfigError(f"{path} can't be written: {directory} is no folder of yours")
 
 
 def replace_file(path: Path, content: bytes) -> None:
@@ -92,7 +92,7 @@ def replace_file(path: Path, content: bytes) -> None:
         with aside_of(path) as aside:
             with aside.open("wb") as file:
                 file.write(content)
-                _take_over_rights(file.fileno(), path)
+                _take_over_permissions(file.fileno(), path)
                 file.flush()
                 os.fsync(file.fileno())
             take_place(aside, path)
@@ -114,7 +114,7 @@ def give_to_service(*paths: Path) -> None:
                 os.chown(path, user.pw_uid, group)
 
 
-def _take_over_rights(descriptor: int, target: Path) -> None:
+def _take_over_permissions(descriptor: int, target: Path) -> None:
     try:
         before = target.stat()
     except FileNotFoundError:

@@ -10,7 +10,7 @@ from coordd.messages.command import Command, Done, KvPut
 from coordd.messages.keyspace import Choice, Chosen, Compare, KvChange, KvOutcome, Put
 from coordd_cli.connect import Link
 
-_MOST_NAMED = 10
+_MAX_NAMED = 10
 """How many refused keys an error names."""
 
 
@@ -31,11 +31,11 @@ def write_keys(link: Link, writes: Collection[KvPut]) -> None:
     if not refused:
         return
     reasons: dict[str, list[str]] = {}
-    for key, error in refused[:_MOST_NAMED]:
+    for key, error in refused[:_MAX_NAMED]:
         reasons.setdefault(error.text, []).append(key)
     told = [f"{', '.join(keys)}: {reason}" for reason, keys in reasons.items()]
-    if len(refused) > _MOST_NAMED:
-        told.append(f"{len(refused) - _MOST_NAMED} more were refused")
+    if len(refused) > _MAX_NAMED:
+        told.append(f"{len(refused) - _MAX_NAMED} more were refused")
     raise type(refused[0][1])(f"{'; '.join(told)}. Keys written: {len(writes) - len(refused)}")
 
 

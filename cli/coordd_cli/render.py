@@ -191,7 +191,7 @@ def _fitted(widths: list[int], longest: Sequence[int], room: int) -> list[int]:
     """Return the widths of columns that share `room`. None is narrower than its longest word."""
     fitted = list(widths)
     while (excess := sum(fitted) - room) > 0:
-        slack = [width - least for width, least in zip(fitted, longest, strict=True)]
+        slack = [width - minimum for width, minimum in zip(fitted, longest, strict=True)]
         if not any(slack):
             break
         widest = slack.index(max(slack))

@@ -103,7 +103,7 @@ class CliSettings:
     token_file: Path | None = setting("file with the secret of the ACL token", default=None)
     datacenter: str = setting("a joined datacenter to ask in place of this one", default="")
     output: str = setting("how results are printed", default="table", choices=("table", "json"))
-    timeout_s: float = setting("how long to wait for an answer", default=10.0, unit="s", least=0.05, most=3600)
+    timeout_s: float = setting("how long to wait for an answer", default=10.0, unit="s", minimum=0.05, maximum=3600)
     consistency: str = setting(
         "which servers may answer a read", default="default", choices=("default", "consistent", "stale")
     )
@@ -209,11 +209,11 @@ def _options(options: Mapping[str, Any]) -> _Place:
 
 def _environment(environ: Mapping[str, str]) -> _Place:
     kinds = {row.key: row.kind for row in describe(CliSettings)}
-    texts = {key: without_quotes(environ.get(PREFIX + key.upper(), "")) for key in kinds}
-    if agent := texts["agent"]:
-        texts["agent"] = agent.removeprefix("ipc://")
+    strings = {key: without_quotes(environ.get(PREFIX + key.upper(), "")) for key in kinds}
+    if agent := strings["agent"]:
+        strings["agent"] = agent.removeprefix("ipc://")
     return {
-        key: _checked(key, from_text(kinds[key], text), PREFIX + key.upper()) for key, text in texts.items() if text
+        key: _checked(key, from_text(kinds[key], text), PREFIX + key.upper()) for key, text in strings.items() if text
     }
 
 

@@ -3,20 +3,20 @@
 import random
 
 
-class Pause:
-    """A pause that doubles with each attempt, from `least` to `most` seconds."""
+class Backoff:
+    """A pause that doubles with each attempt, from `minimum` to `maximum` seconds."""
 
-    def __init__(self, least: float, most: float) -> None:
-        self._least, self._most = least, most
-        self.seconds = least
+    def __init__(self, minimum: float, maximum: float) -> None:
+        self._minimum, self._maximum = minimum, maximum
+        self.seconds = minimum
         """The next pause."""
 
     def next(self) -> float:
         """Return the seconds to wait now."""
-        seconds, self.seconds = self.seconds, min(2 * self.seconds, self._most)
+        seconds, self.seconds = self.seconds, min(2 * self.seconds, self._maximum)
         return seconds
 
-    def spread(self) -> float:
+    def next_with_jitter(self) -> float:
         """Return `next()` or less, by chance, so that many programs don't come back at the same moment."""
         return self.next() * random.uniform(0.5, 1.0)  # noqa: S311  spreads load, guards nothing
 
@@ -29,10 +29,10 @@ class Pause:
 
     def reset(self) -> None:
         """Begin with the least pause again."""
-        self.seconds = self._least
+        self.seconds = self._minimum
 
 
-def time_to_work(left: float, share: float = 0.1, most: float = 1.0) -> float:
+def time_to_work(left: float, share: float = 0.1, maximum: float = 1.0) -> float:
     """Return how much of the seconds that a caller has left may be used before the answer is sent.
-    A share of them, `most` seconds at most, is kept for the way back."""
-    return left - min(share * left, most)
+    A share of them, `maximum` seconds at most, is kept for the way back."""
+    return left - min(share * left, maximum)

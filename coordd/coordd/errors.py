@@ -127,7 +127,7 @@ class CompactedError(RequestError):
     code = "compacted"
 
 
-class FutureError(RequestError):
+class FutureRevisionError(RequestError):
     """This revision is not reached yet."""
 
     code = "future"

@@ -18,7 +18,7 @@ from sqlite_utils import Database
 
 from coordd.errors import BusyError, ConfigError, DamagedError, InvalidError, NotFoundError, TimedOutError
 from coordd.processes.data_dir import SERVER
-from coordd.processes.file_access import exists, is_folder
+from coordd.processes.file_access import exists, is_directory
 from coordd.server.requests.log_text import log_record
 from coordd.storage.examine import HIGH_WATER
 from coordd.storage.journal import JOURNAL
@@ -125,7 +125,7 @@ def _authorize(action: int, first: str | None, second: str | None, database: str
 @contextmanager
 def open_state(place: Path) -> Iterator[Inspection]:
     """Open the replicated state in a data folder or a file. Raises: NotFoundError, ConfigError."""
-    if is_folder(place):
+    if is_directory(place):
         found = sorted(
             [*place.glob("state-*.db"), *(place / SERVER.folder).glob("state-*.db")],
             key=lambda path: path.stat().st_mtime,
@@ -142,26 +142,29 @@ def open_log(place: Path) -> Iterator[Inspection]:
     """Open a copy of the log in a data folder or a file. The view `log` has its entries in readable
     form. Raises: NotFoundError, ConfigError, BusyError."""
     path = place
-    if is_folder(place):
+    if is_directory(place):
         path = next((path for path in (place / LOG, place / SERVER.folder / LOG) if exists(path)), place / LOG)
-    with tempfile.TemporaryDirectory(prefix="coordctl-") as folder, _opened(_copy(path, Path(folder))) as connection:
+    with (
+        tempfile.TemporaryDirectory(prefix="coordctl-") as directory,
+        _opened(_copy(path, Path(directory))) as connection,
+    ):
         connection.create_function("entry_kind", 1, lambda data: log_record(0, 0, data).kind, deterministic=True)
         connection.create_function("entry_text", 1, lambda data: log_record(0, 0, data).text, deterministic=True)
         connection.executescript(_MAKE_VIEWS)
         yield Inspection(connection)
 
 
-def _copy(path: Path, folder: Path) -> Path:
+def _copy(path: Path, directory: Path) -> Path:
     """Copy the log, which its server keeps locked while it runs. The file itself changes only when
     its write-ahead log is moved into it. Then the copy is repeated."""
-    copied = folder / path.name
+    copied = directory / path.name
     for _ in range(_COPIES):
         try:
             before = path.stat()
             # The order matters: an entry that moves from the journal into the log meanwhile is in one of the copies.
             for name in (HIGH_WATER, JOURNAL, path.name, f"{path.name}-wal"):
                 with suppress(FileNotFoundError):
-                    shutil.copyfile(path.with_name(name), folder / name)
+                    shutil.copyfile(path.with_name(name), directory / name)
             after = path.stat()
         except FileNotFoundError as error:
             raise NotFoundError(f"there is no {path}: name a server's data folder or a copy of its raft.db") from error
@@ -169,7 +172,7 @@ def _copy(path: Path, folder: Path) -> Path:
             raise ConfigError(f"{path} can't be copied to be read: {error.strerror}") from error
         if (before.st_mtime_ns, before.st_size) == (after.st_mtime_ns, after.st_size):
             with suppress(DamagedError):  # without the journal if that is damaged
-                add_journal(copied, folder / HIGH_WATER, folder / JOURNAL)
+                add_journal(copied, directory / HIGH_WATER, directory / JOURNAL)
             return copied
     raise BusyError(f"{path} changes faster than it can be copied: try again")
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from coordd.errors import InternalError
 
-_MOST_PLACES = 100
+_MAX_PLACES = 100
 """How many places are logged at most."""
 _OWN = str(Path(__file__).parent.parent)
 """Folder of our own code. A place is the last line there, and not one in a library."""
@@ -27,7 +27,7 @@ class Faults:
         """Count and log an exception, and return the error for the client."""
         self.count += 1
         place = type(error), *_place(error)
-        if place not in self._told and len(self._told) < _MOST_PLACES:
+        if place not in self._told and len(self._told) < _MAX_PLACES:
             self._told.add(place)
             self._tell({"error": repr(error), "trace": "".join(traceback.format_exception(error))})
         return InternalError(f"internal error: see the {self._program}'s log")

@@ -29,7 +29,7 @@ from coordd.errors import BusyError
 RESERVED = 16
 """One of so many places is left for trusted callers."""
 
-_MOST_ACCEPTED = 4096
+_MAX_ACCEPTED = 4096
 _MAX_KEY_LENGTH = 64
 
 
@@ -45,7 +45,7 @@ class Share(NamedTuple):
 OF_TOKEN = Share(3 / 4, "with this token")
 OF_HOST = Share(3 / 4, "from this host")
 OF_CONNECTION = Share(1 / 4, "over this connection", binds_trusted=True)
-OF_STRANGERS = Share(1 / 4, "without a valid token")
+UNAUTHENTICATED = Share(1 / 4, "without a valid token")
 
 Caller: TypeAlias = tuple[tuple[Share, Hashable], ...]
 """The parties for which a place counts, by their names."""
@@ -61,10 +61,10 @@ class OverShareError(BusyError):
 
 
 class Places:
-    def __init__(self, most: int, what: str, trusts: Callable[[Any], bool] = lambda name: False) -> None:
+    def __init__(self, maximum: int, what: str, trusts: Callable[[Any], bool] = lambda name: False) -> None:
         """`what` names the places in error messages. `trusts` returns whether a caller is trusted,
         by the name of the first party."""
-        self.most = most
+        self.maximum = maximum
         self.taken = 0
         self._what = what
         self._trusts = trusts
@@ -76,16 +76,16 @@ class Places:
     def take(self, caller: Caller, count: int = 1, *, trusted: bool = False) -> None:
         """Take places. Whoever has none gets one, if there is room. Raises: BusyError; then none is
         taken."""
-        of, most, after = self._of, self.most, self.taken + count
+        of, maximum, after = self._of, self.maximum, self.taken + count
         for party in caller:
             now = of.get(party, 0) + count
             if (
-                now > party[0].part * most
+                now > party[0].part * maximum
                 and now > 1
                 and (party[0].binds_trusted or not (trusted or self._trusts(caller[0][1])))
             ):
                 raise OverShareError(f"too many {self._what} {party[0].whose}; try again after a pause", party)
-        if after > most - most // RESERVED and (after > most or not (trusted or self._trusts(caller[0][1]))):
+        if after > maximum - maximum // RESERVED and (after > maximum or not (trusted or self._trusts(caller[0][1]))):
             raise BusyError(f"too many {self._what}; try again after a pause")
         self.taken = after
         for party in caller:
@@ -134,7 +134,7 @@ class Accepted:
         key = token_key(token)
         self._tokens[key] = None
         self._tokens.move_to_end(key)
-        if len(self._tokens) > _MOST_ACCEPTED:
+        if len(self._tokens) > _MAX_ACCEPTED:
             self._tokens.popitem(last=False)
 
     def discard(self, token: str) -> None:
@@ -153,7 +153,7 @@ class Held:
     @property
     def load(self) -> float:
         """The fraction of all places that is in use, by any caller."""
-        return self._places.taken / self._places.most
+        return self._places.taken / self._places.maximum
 
     def take(self, count: int) -> None:
         """Take more places. Raises: BusyError."""

@@ -22,14 +22,14 @@ from coordd.errors import ConflictError, DamagedError, InvalidError, NotFoundErr
 from coordd.messages import levels
 from coordd.messages.command import RaiseFeatureLevel, encode
 from coordd.messages.entry import COMMAND, CommandHeader, decode_command, encode_command, encode_configuration
-from coordd.processes.file_access import exists, is_file, is_folder
+from coordd.processes.file_access import exists, is_directory, is_file
 from coordd.raft.quorum import has_quorum, voter_sets_of
-from coordd.server.groups.settings import FOLDER, GroupSettings
+from coordd.server.groups.settings import DIRECTORY, GroupSettings
 from coordd.server.settings import ServerSettings
 from coordd.settings.config import load
 from coordd.state.machine import examine as examine_state
 from coordd.storage.examine import HIGH_WATER, examine
-from coordd.storage.files import FOLDER_MODE, FolderLock, as_owner, sync_folder, sync_path
+from coordd.storage.files import DIRECTORY_MODE, DirectoryLock, as_owner, sync_directory, sync_path
 from coordd.storage.identity import new_identity, read_identity, write_identity
 from coordd.storage.journal import JOURNAL
 from coordd.storage.log_store import LogStore
@@ -61,7 +61,7 @@ class Survivor(msgspec.Struct, frozen=True, order=True):
         return cls(int(numbers[0]), int(numbers[1]), name)
 
 
-class FolderContent(msgspec.Struct, frozen=True):
+class DirectoryContent(msgspec.Struct, frozen=True):
     """The content of a stopped server's folder."""
 
     folder: Path
@@ -88,27 +88,27 @@ class Plan(msgspec.Struct, frozen=True):
 # --- looking ----------------------------------------------------------------------------------------------------------
 
 
-def look(config: Path) -> FolderContent:
+def look(config: Path) -> DirectoryContent:
     """Read the folder of the stopped server with this configuration file, without changing it.
     Raises: ConfigError, InUseError, NotFoundError, DamagedError, StorageError."""
-    kind = GroupSettings if config.resolve().parents[1].name == FOLDER else ServerSettings
+    kind = GroupSettings if config.resolve().parents[1].name == DIRECTORY else ServerSettings
     settings = load(kind, config)
-    folder = settings.data_dir
-    if not is_folder(folder):
-        raise NotFoundError(f"{folder} does not exist: nothing of this server is left")
-    with as_owner(folder):
-        lock = FolderLock(folder)
+    directory = settings.data_dir
+    if not is_directory(directory):
+        raise NotFoundError(f"{directory} does not exist: nothing of this server is left")
+    with as_owner(directory):
+        lock = DirectoryLock(directory)
         try:
-            return _look(folder, settings.name)
+            return _look(directory, settings.name)
         finally:
             lock.undo()
 
 
-def _look(folder: Path, name: str) -> FolderContent:
-    identity = read_identity(folder, name)
-    examined = examine(folder, identity is not None, _TAIL_BYTES)
+def _look(directory: Path, name: str) -> DirectoryContent:
+    identity = read_identity(directory, name)
+    examined = examine(directory, identity is not None, _TAIL_BYTES)
     if identity is None or examined is None or examined[1].recovered.newest_configuration is None:
-        raise NotFoundError(f"{folder} belongs to no cluster yet: nothing of this server is left")
+        raise NotFoundError(f"{directory} belongs to no cluster yet: nothing of this server is left")
     recovered = examined[1].recovered
     configuration = recovered.newest_configuration
     assert configuration is not None
@@ -120,12 +120,12 @@ def _look(folder: Path, name: str) -> FolderContent:
     damage = "its log lacks entries that it had acknowledged" if recovered.forgot else ""
     if recovered.base.state_file:
         try:
-            examine_state(str(folder / recovered.base.state_file))
+            examine_state(str(directory / recovered.base.state_file))
         except DamagedError as error:
             damage = str(error)
     end = Survivor(recovered.last_term, recovered.tail.last, name)
     written = _last_write(recovered.tail)
-    return FolderContent(folder, member, configuration, end, recovered.hard_state.commit, written, damage)
+    return DirectoryContent(directory, member, configuration, end, recovered.hard_state.commit, written, damage)
 
 
 def _last_write(tail: LogSlice) -> str:
@@ -139,7 +139,7 @@ def _last_write(tail: LogSlice) -> str:
 # --- deciding ---------------------------------------------------------------------------------------------------------
 
 
-def plan(found: FolderContent, survivors: Sequence[Survivor]) -> Plan:
+def plan(found: DirectoryContent, survivors: Sequence[Survivor]) -> Plan:
     """Return what the operator must do. `found` is from the server where the operator is, which
     must be among the survivors. Raises: ConflictError, NotFoundError."""
     members = {member.name: member for member in found.configuration.members}
@@ -170,27 +170,27 @@ def plan(found: FolderContent, survivors: Sequence[Survivor]) -> Plan:
     return Plan(chosen.name, lost, _may_be_lost(found, chosen), tuple(steps))
 
 
-def _may_be_lost(found: FolderContent, chosen: Survivor) -> tuple[str, ...]:
-    texts = [
+def _may_be_lost(found: DirectoryContent, chosen: Survivor) -> tuple[str, ...]:
+    strings = [
         f"What was written after entry {chosen.index} of term {chosen.term} is lost: only the lost servers had it."
     ]
     if chosen.name == found.end.name:
         if found.written:
-            texts.append(f"The last write that is left was made at {found.written}.")
+            strings.append(f"The last write that is left was made at {found.written}.")
         if found.committed < chosen.index:
-            texts.append(
+            strings.append(
                 f"What stands behind entry {found.committed} may never have been acknowledged, and counts from now on."
             )
-    texts.append(
+    strings.append(
         "Fencing tokens that were given out after that may be given out again: reset what remembers the highest."
     )
-    return tuple(texts)
+    return tuple(strings)
 
 
 # --- writing ----------------------------------------------------------------------------------------------------------
 
 
-def found_anew(found: FolderContent) -> Path:
+def found_anew(found: DirectoryContent) -> Path:
     """Make this server a cluster of one, with everything that it holds. Returns the folder with a
     copy of the old files. After a crash in between the server refuses to start until this is
     repeated. Raises: ConflictError, InUseError, StorageError."""
@@ -202,29 +202,29 @@ def found_anew(found: FolderContent) -> Path:
         return _found_anew(found)
 
 
-def _found_anew(found: FolderContent) -> Path:
-    folder, name = found.folder, found.member.name
-    lock = FolderLock(folder)
+def _found_anew(found: DirectoryContent) -> Path:
+    directory, name = found.folder, found.member.name
+    lock = DirectoryLock(directory)
     try:
-        if _look(folder, name) != found:
-            raise ConflictError(f"{folder} has changed since it was looked at: begin again")
-        kept = _copy(folder)
+        if _look(directory, name) != found:
+            raise ConflictError(f"{directory} has changed since it was looked at: begin again")
+        kept = _copy(directory)
         identity = msgspec.structs.replace(new_identity(name), boot=1, cluster_id=uuid.uuid4().hex)
-        write_identity(folder, identity)
+        write_identity(directory, identity)
     finally:
         lock.release()
     me = msgspec.structs.replace(found.member, id=identity.server, voter=True, promote=False, replaces=None)
     me = msgspec.structs.replace(me, standby=msgspec.UNSET)
-    _append(folder, name, Configuration(identity.cluster_id, found.configuration.cluster_name, (me,)))
+    _append(directory, name, Configuration(identity.cluster_id, found.configuration.cluster_name, (me,)))
     return kept
 
 
-def _append(folder: Path, name: str, configuration: Configuration) -> None:
+def _append(directory: Path, name: str, configuration: Configuration) -> None:
     """Append the new configuration, in a term in which nobody has ever led. With that the
     high-water mark no longer asks for missing entries. The feature level rises before the
     configuration changes, as it would soon anyway. So the state keeps the id with which passwords
     are salted."""
-    store = LogStore.open(folder, name)
+    store = LogStore.open(directory, name)
     try:
         recovered = store.recover()
         term = max(recovered.hard_state.term, recovered.last_term) + 1
@@ -236,20 +236,20 @@ def _append(folder: Path, name: str, configuration: Configuration) -> None:
         store.close()
 
 
-def _copy(folder: Path) -> Path:
+def _copy(directory: Path) -> Path:
     """Copy the files of the server into a new folder. Raises: StorageError, with nothing changed."""
-    kept = next(path for number in range(1, 1000) if not exists(path := folder / _kept_name(number)))
-    files = sorted({path for pattern in _COPIED for path in folder.glob(pattern) if is_file(path)})
+    kept = next(path for number in range(1, 1000) if not exists(path := directory / _kept_name(number)))
+    files = sorted({path for pattern in _COPIED for path in directory.glob(pattern) if is_file(path)})
     try:
-        kept.mkdir(FOLDER_MODE)
+        kept.mkdir(DIRECTORY_MODE)
         for path in files:
             shutil.copy2(path, kept / path.name)
             sync_path(kept / path.name)
-        sync_folder(kept)
-        sync_folder(folder)
+        sync_directory(kept)
+        sync_directory(directory)
     except OSError as error:
         shutil.rmtree(kept, ignore_errors=True)
-        raise StorageError(f"no copy of {folder} can be made, so nothing was changed: {error}") from error
+        raise StorageError(f"no copy of {directory} can be made, so nothing was changed: {error}") from error
     return kept
 
 

@@ -24,8 +24,8 @@ STRETCH_S = 0.5
 def main() -> None:
     options = _parse()
     with contextlib.ExitStack() as stack:
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=options.folder)))
-        guarded, free = (stack.enter_context(ServerCluster(folder / name)) for name in ("guarded", "free"))
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=options.folder)))
+        guarded, free = (stack.enter_context(ServerCluster(directory / name)) for name in ("guarded", "free"))
         for cluster in (guarded, free):
             cluster.bootstrap()
             with cluster.client(timeout=30) as client:  # from the first deletion on a new key costs more

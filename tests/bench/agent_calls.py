@@ -225,13 +225,13 @@ async def measure(make: Callable[[Agent], _Client], clients: int, rounds: int, r
         sys.setprofile(cost.note)
         await _ask(asking, rounds)
         sys.setprofile(None)
-        least = float("inf")
+        minimum = float("inf")
         for _ in range(repeats):
             began = time.process_time()
             await _ask(asking, rounds)
-            least = min(least, time.process_time() - began)
+            minimum = min(minimum, time.process_time() - began)
         agent.client.close()
-    return cost, least / rounds / clients
+    return cost, minimum / rounds / clients
 
 
 def main() -> None:

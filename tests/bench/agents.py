@@ -20,10 +20,10 @@ HOST = "127.0.0.1"
 
 
 @contextlib.contextmanager
-def agent(cluster: ServerCluster, folder: Path, name: str = "h0", **tables: Any) -> Iterator[tuple[Daemon, int]]:
+def agent(cluster: ServerCluster, directory: Path, name: str = "h0", **tables: Any) -> Iterator[tuple[Daemon, int]]:
     """Its process and its DNS port. `tables`: of its configuration."""
     (port,) = free_ports(1)
-    started = LocalAgent(folder, name, (port, 0))
+    started = LocalAgent(directory, name, (port, 0))
     dns = {"address": f"{HOST}:{port}", **tables.pop("dns", {})}
     started.configure(cluster.servers[:1], {"http": {"address": ""}, "dns": dns, **tables})
     started.start()

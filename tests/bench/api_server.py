@@ -141,14 +141,14 @@ def measure(side: Side, clients: int, act: Callable[[Side, Client], None], secon
 
 
 @contextmanager
-def api_server(storage: list[str], folder: Path, timeout: float = PATIENCE_S) -> Iterator[int]:
+def api_server(storage: list[str], directory: Path, timeout: float = PATIENCE_S) -> Iterator[int]:
     """Run an API server with these options for its storage, and yield its port."""
     (port,) = free_ports(1)
-    (folder / "tokens").write_text(f'{TOKEN},admin,1,"system:masters"\n')
-    subprocess.run(["openssl", "genrsa", "-out", folder / "account.key", "2048"], check=True, capture_output=True)
+    (directory / "tokens").write_text(f'{TOKEN},admin,1,"system:masters"\n')
+    subprocess.run(["openssl", "genrsa", "-out", directory / "account.key", "2048"], check=True, capture_output=True)
     command = [installed() / "kube-apiserver", *storage, f"--secure-port={port}"]
-    with (folder / "log").open("ab") as log:
-        process = subprocess.Popen([*command, *OPTIONS.split()], cwd=folder, stdout=log, stderr=log)
+    with (directory / "log").open("ab") as log:
+        process = subprocess.Popen([*command, *OPTIONS.split()], cwd=directory, stdout=log, stderr=log)
     try:
         until = time.monotonic() + timeout
         while True:
@@ -175,8 +175,8 @@ def _inside(options: argparse.Namespace) -> None:
             before = set(own.children(recursive=True))
             address = stack.enter_context(run())
             storage = [one for one in own.children(recursive=True) if one not in before]
-            folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-            sides[who] = Side(stack.enter_context(api_server([f"--etcd-servers=http://{address}"], folder)), storage)
+            directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+            sides[who] = Side(stack.enter_context(api_server([f"--etcd-servers=http://{address}"], directory)), storage)
         for side in sides.values():
             side.rest()
         for number in range(options.rounds):

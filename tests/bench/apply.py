@@ -68,9 +68,9 @@ def main() -> None:
     parser.add_argument("--batches", type=int, nargs="*", default=[1, 64, 256])
     parser.add_argument("--keys", type=int, default=10_000)
     options = parser.parse_args()
-    with tempfile.TemporaryDirectory() as folder:
+    with tempfile.TemporaryDirectory() as directory:
         for batch in options.batches:
-            path = str(Path(folder) / f"state-{batch}.db")
+            path = str(Path(directory) / f"state-{batch}.db")
             rate, cpu = apply_rate(path, batch, options.seconds, options.keys, random.Random(1))
             print(f"batch {batch:4}: {rate:9,.0f} puts/s, {1e6 / rate:6.1f} us a put, of these {1e6 * cpu:6.1f} us CPU")
 

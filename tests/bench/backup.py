@@ -44,7 +44,7 @@ class Others:
                 self.write = max(self.write, _seconds(lambda: client.kv_put("other", b"1")))
                 self.memory = max(self.memory, self._process.memory_info().rss)
 
-    def end(self) -> None:
+    def close(self) -> None:
         self._ended.set()
 
 
@@ -65,7 +65,7 @@ def told(what: str, addresses: Addresses, process: psutil.Process) -> Iterator[N
         yield
         spent, cpu = time.perf_counter() - began, cpu_seconds(process.pid) - cpu
     finally:
-        others.end()
+        others.close()
         thread.join()
     print(
         f"{what:8} {spent:6.1f} s, {cpu:.1f} s of the server's processor and up to {others.memory / MIB:.0f} MiB;"
@@ -80,13 +80,13 @@ async def fill(addresses: Addresses, keys: int, size: int) -> None:
         await in_parallel(keys, lambda number: client.kv_put(f"many/{number:07}", os.urandom(size)))
 
 
-def measure(cluster: ServerCluster, folder: Path, keys: int, size: int) -> None:
+def measure(cluster: ServerCluster, directory: Path, keys: int, size: int) -> None:
     server = cluster.servers[0]
     process = psutil.Process(server.process.pid)
     addresses = [(one.client_address, one.keys.public) for one in cluster.servers]
     with told("fill", addresses, process):
         asyncio.run(fill(addresses, keys, size))
-    file = folder / "state.snap"
+    file = directory / "state.snap"
     with Client(addresses, timeout=TIMEOUT) as client, tempfile.TemporaryFile() as spool:
         with told("save", addresses, process):
             writer = ArchiveWriter(spool)
@@ -99,7 +99,7 @@ def measure(cluster: ServerCluster, folder: Path, keys: int, size: int) -> None:
             archive = read(source, checked)
             print(f"check    {time.perf_counter() - began:6.1f} s", flush=True)
             with told("restore", addresses, process):
-                client.follow(archives.restore(archive.meta.info, archive.portions()))
+                client.follow(archives.restore(archive.meta.info, archive.chunks()))
 
 
 def main() -> None:

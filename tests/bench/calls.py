@@ -42,7 +42,7 @@ from coordd.transport.clients import Connection, Poller, open_context
 from coordd.transport.security import generate
 from coordd.transport.sockets import close_context
 from tests.bench.load import Updater, Watcher, Writer
-from tests.correctness.sim.world import memory_folder
+from tests.correctness.sim.world import memory_directory
 from tests.e2e.cluster import ServerCluster
 
 OURS = str(Path(daemons.__file__).parents[1]) + "/"
@@ -182,8 +182,8 @@ def cluster_in_memory(
     clock = Clock()
     context = open_context()
     with (
-        memory_folder() as folder,
-        ServerCluster(folder / "cluster") as files,
+        memory_directory() as directory,
+        ServerCluster(directory / "cluster") as files,
         patch.object(daemons, "clock", clock.read),
     ):
         servers = [Server(load(ServerSettings, process.config)) for process in files.servers]

@@ -92,7 +92,7 @@ def main() -> None:
         return
     http, dns, asked = free_ports(3)
     with (
-        tempfile.TemporaryDirectory(prefix="coordd-bench-", dir="/tmp") as folder,
+        tempfile.TemporaryDirectory(prefix="coordd-bench-", dir="/tmp") as directory,
         running("tests.bench.checks", "--serve", str(asked)),
         running(
             "coordd_cli.main",
@@ -102,7 +102,7 @@ def main() -> None:
             "--dns-port",
             str(dns),
             "--data-dir",
-            str(Path(folder) / "d"),
+            str(Path(directory) / "d"),
         ) as dev,
     ):
         agent = agent_of(dev, http)

@@ -45,8 +45,8 @@ def _parse() -> argparse.Namespace:
 
 @contextlib.contextmanager
 def _worktree(commit: str) -> Iterator[Path]:
-    with tempfile.TemporaryDirectory() as folder:
-        tree = Path(folder) / "tree"
+    with tempfile.TemporaryDirectory() as directory:
+        tree = Path(directory) / "tree"
         git = ["git", "-C", str(_HERE), "worktree"]
         subprocess.run([*git, "add", "--quiet", "--detach", str(tree), commit], check=True)
         try:

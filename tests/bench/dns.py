@@ -38,8 +38,8 @@ from tests.unit.agent.dns.catalog import HandmadeCatalog, node
 
 SERVERS = ("coordd-agent", "unbound")
 INSTANCES = 3
-LEAST_ANSWERS = 40_000
-LEAST_SHARE = 0.9
+MIN_ANSWERS = 40_000
+MIN_SHARE = 0.9
 START_S = 10
 
 
@@ -68,7 +68,7 @@ async def serve(port: int, services: int) -> None:
         await stopped.wait()
 
 
-def unbound_configuration(port: int, folder: Path, services: int) -> str:
+def unbound_configuration(port: int, directory: Path, services: int) -> str:
     records = []
     for service in range(services):
         name = f"s{service}.service.coord."
@@ -82,7 +82,7 @@ def unbound_configuration(port: int, folder: Path, services: int) -> str:
             "server:",
             "so-rcvbuf: 1m",
             f"interface: 127.0.0.1\nport: {port}\ndo-daemonize: no\nuse-syslog: no\nverbosity: 0\nnum-threads: 1",
-            f'chroot: ""\nusername: ""\ndirectory: "{folder}"\npidfile: ""\nmodule-config: "iterator"',
+            f'chroot: ""\nusername: ""\ndirectory: "{directory}"\npidfile: ""\nmodule-config: "iterator"',
             "access-control: 127.0.0.0/8 allow",
             'local-zone: "coord." static',
             *records,
@@ -188,16 +188,16 @@ def separate(servers: list[psutil.Process]) -> None:
             server.cpu_affinity([last])
 
 
-def start_command(server: str, port: int, services: int, folder: Path) -> list[str]:
+def start_command(server: str, port: int, services: int, directory: Path) -> list[str]:
     if server == "unbound":
-        configuration = folder / f"unbound-{services}.conf"
-        configuration.write_text(unbound_configuration(port, folder, services))
+        configuration = directory / f"unbound-{services}.conf"
+        configuration.write_text(unbound_configuration(port, directory, services))
         return ["unbound", "-d", "-c", str(configuration)]
     return [sys.executable, "-m", "tests.bench.dns", "--serve", str(port), "--services", str(services)]
 
 
-def questions_for(qtype: str, services: int, folder: Path) -> Path:
-    questions = folder / f"{qtype}-{services}.txt"
+def questions_for(qtype: str, services: int, directory: Path) -> Path:
+    questions = directory / f"{qtype}-{services}.txt"
     names = random.sample(range(services), services)
     questions.write_text("".join(f"s{number}.service.coord {qtype}\n" for number in names))
     return questions
@@ -227,7 +227,7 @@ def main() -> int:
     found = compare(options.seconds, options.rounds, options.services)
     for qtype, services in dict.fromkeys((qtype, services) for qtype, services, _ in found):
         (agent, agent_us), (unbound, unbound_us) = (_medians(found[qtype, services, server]) for server in SERVERS)
-        enough = agent >= LEAST_ANSWERS and agent >= LEAST_SHARE * unbound
+        enough = agent >= MIN_ANSWERS and agent >= MIN_SHARE * unbound
         failed |= not enough and not options.no_thresholds
         sys.stdout.write(
             f"{qtype:4}{services:6,} services   coordd-agent {agent:9,.0f} answers/s, {agent_us:.1f} µs of processor time "

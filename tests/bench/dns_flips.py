@@ -41,30 +41,30 @@ from tests.e2e.cluster import ServerCluster, ServerProcess, wait_for
 SECONDS_BETWEEN = 0.05
 
 
-async def serve(folder: Path, numbers: range) -> None:
+async def serve(directory: Path, numbers: range) -> None:
     """Several agents in this process, until it is killed."""
     async with asyncio.TaskGroup() as group:
         for number in numbers:
-            group.create_task(Agent(load(AgentSettings, folder / f"{number}.toml")).run(asyncio.Event()))
+            group.create_task(Agent(load(AgentSettings, directory / f"{number}.toml")).run(asyncio.Event()))
 
 
 @contextlib.contextmanager
-def agents(cluster: ServerCluster, folder: Path, count: int, processes: int) -> Iterator[list[int]]:
+def agents(cluster: ServerCluster, directory: Path, count: int, processes: int) -> Iterator[list[int]]:
     """Their DNS ports."""
     ports, first = free_ports(count), cluster.servers[0]
     for number, port in enumerate(ports):
         config = {
             "node": f"h{number}",
             "address": HOST,
-            "data_dir": folder / f"{number}.data",
-            "local_socket": folder / f"{number}.sock",
+            "data_dir": directory / f"{number}.data",
+            "local_socket": directory / f"{number}.sock",
             "servers": [{"address": first.client_address, "public_key": first.keys.public}],
             "dns": {"address": f"{HOST}:{port}"},
             "http": {"address": ""},
         }
-        write_toml(folder / f"{number}.toml", config)
+        write_toml(directory / f"{number}.toml", config)
     share = -(-count // processes)
-    command = [sys.executable, "-m", "tests.bench.dns_flips", "--serve", str(folder)]
+    command = [sys.executable, "-m", "tests.bench.dns_flips", "--serve", str(directory)]
     running = [
         subprocess.Popen([*command, str(begin), str(min(count, begin + share))]) for begin in range(0, count, share)
     ]
@@ -84,10 +84,10 @@ def is_there(port: int, patience: float = 1.0) -> bool:
     return False
 
 
-def flips(folder: Path, ports: list[int], count: int) -> list[float]:
+def flips(directory: Path, ports: list[int], count: int) -> list[float]:
     """For each change the seconds from the report at one agent to the answer of another."""
     seen = []
-    with Client(agent=f"ipc://{folder / '0.sock'}", timeout=60) as client:
+    with Client(agent=f"ipc://{directory / '0.sock'}", timeout=60) as client:
         web = RegisterService(ServiceDefinition("web", "web", port=80), (CheckSpec(id="up", ttl_ms=600_000),))
         assert isinstance(client.request(web), Ok)  # type: ignore[arg-type]
         client.request(UpdateTtlCheck("up", "passing"))  # type: ignore[arg-type]
@@ -157,9 +157,9 @@ def main() -> int:
     parser.add_argument("--serve", nargs=3, help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.serve:
-        folder, begin, end = options.serve
+        directory, begin, end = options.serve
         with asyncio.Runner(loop_factory=loop_factory()) as runner:
-            runner.run(serve(Path(folder), range(int(begin), int(end))))
+            runner.run(serve(Path(directory), range(int(begin), int(end))))
         return 0
     with tempfile.TemporaryDirectory(prefix="coordd-bench-", dir="/tmp") as name, ServerCluster(Path(name)) as cluster:
         cluster.bootstrap()

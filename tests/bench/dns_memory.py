@@ -19,10 +19,10 @@ from tests.e2e.cluster import ServerCluster
 USED = 20
 
 
-def asked(cluster: ServerCluster, folder: Path, services: range, instances: int) -> tuple[float, float]:
+def asked(cluster: ServerCluster, directory: Path, services: range, instances: int) -> tuple[float, float]:
     """Memory in MiB, and the seconds that the first answers took."""
     cache = {"max_entries": max(1_024, 2 * len(services)), "max_bytes": 512 << 20}
-    with agent(cluster, folder, cache=cache) as (daemon, port):
+    with agent(cluster, directory, cache=cache) as (daemon, port):
 
         def ask(number: int) -> None:
             while len(addresses(port, f"s{number}.service.coord", timeout=10) or ()) != instances:
@@ -41,15 +41,15 @@ def main() -> None:
     parser.add_argument("--instances", type=int, default=5)
     options = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="coordd-bench-", dir="/tmp") as name:
-        folder = Path(name)
-        with ServerCluster(folder, count=1) as cluster:
+        directory = Path(name)
+        with ServerCluster(directory, count=1) as cluster:
             cluster.bootstrap()
             with cluster.client(timeout=60) as client:
                 for node in range(options.nodes):
                     numbers = services_of(node, options.nodes, options.services, options.instances)
                     register(client, node, [f"s{number}" for number in numbers])
             for services in (range(USED), range(options.services)):
-                memory, took = asked(cluster, folder / f"agent{len(services)}", services, options.instances)
+                memory, took = asked(cluster, directory / f"agent{len(services)}", services, options.instances)
                 sys.stdout.write(
                     f"{len(services):5,} of {options.services:,} services: {memory:.0f} MiB, first answers in {took:.1f} s\n"
                 )

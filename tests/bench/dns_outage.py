@@ -18,7 +18,7 @@ from tests.bench.agents import HOST, address, addresses, agent, register, servic
 from tests.e2e.cluster import ServerCluster, wait_for
 
 SERVICES, INSTANCES, NODES = 20, 3, 6
-MOST_S = 20.0
+MAX_S = 20.0
 
 
 def fill(cluster: ServerCluster, critical: int | None = None) -> None:
@@ -48,15 +48,15 @@ def main() -> int:
     parser.add_argument("--rounds", type=int, default=10)
     parser.add_argument("--away", type=float, default=30, help="seconds without servers in each round")
     parser.add_argument("--rate", type=int, default=500, help="questions a second")
-    parser.add_argument("--most", type=float, default=MOST_S, help="seconds that a change may take after their return")
+    parser.add_argument("--most", type=float, default=MAX_S, help="seconds that a change may take after their return")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="coordd-bench-", dir="/tmp") as name:
-        folder = Path(name)
-        with ServerCluster(folder) as cluster:
+        directory = Path(name)
+        with ServerCluster(directory) as cluster:
             cluster.bootstrap()
             fill(cluster)
-            with agent(cluster, folder / "agent") as (_, port):
-                questions = folder / "questions"
+            with agent(cluster, directory / "agent") as (_, port):
+                questions = directory / "questions"
                 questions.write_text(
                     "".join(f"s{n}.service.coord {t}\n" for n in range(SERVICES) for t in ("A", "SRV"))
                 )

@@ -40,7 +40,7 @@ def main() -> None:
     if options.keys:
         _many_keys(options)
     elif options.minutes:
-        with tempfile.TemporaryDirectory() as folder, ServerCluster(Path(folder)) as cluster:
+        with tempfile.TemporaryDirectory() as directory, ServerCluster(Path(directory)) as cluster:
             cluster.bootstrap()
             _full_load(options, FEW_KEYS, cluster, *tokens(cluster))
 
@@ -85,8 +85,8 @@ def _many_keys(options: argparse.Namespace) -> None:
     with contextlib.ExitStack() as stack:
         clusters = []
         for keys in (FEW_KEYS, options.keys):
-            folder = stack.enter_context(tempfile.TemporaryDirectory())
-            cluster = stack.enter_context(ServerCluster(Path(folder)))
+            directory = stack.enter_context(tempfile.TemporaryDirectory())
+            cluster = stack.enter_context(ServerCluster(Path(directory)))
             cluster.bootstrap()
             management, token = tokens(cluster)
             asyncio.run(_fill(cluster, management, keys))
@@ -118,8 +118,8 @@ async def _fill(cluster: ServerCluster, token: str, keys: int) -> None:
     servers = [(server.client_address, server.keys.public) for server in cluster.servers]
     async with AsyncClient(servers, timeout=60.0, token=token) as client:
 
-        async def put(portion: int) -> None:
-            numbers = range(portion * KEYS_AT_ONCE, min(keys, (portion + 1) * KEYS_AT_ONCE))
+        async def put(chunk: int) -> None:
+            numbers = range(chunk * KEYS_AT_ONCE, min(keys, (chunk + 1) * KEYS_AT_ONCE))
             await client.write(
                 Transaction(tuple(Step(change=KvPut(key_name(one), chance.randbytes(VALUE_BYTES))) for one in numbers))
             )
@@ -137,17 +137,17 @@ def _memory_mib(server: ServerProcess) -> float:
 
 def _full_load(options: argparse.Namespace, keys: int, cluster: ServerCluster, management: str, token: str) -> None:
     leader = cluster.leader(management)
-    term = _figures(cluster, leader, management)["term"]
+    term = _metrics(cluster, leader, management)["term"]
     _tell(f"{keys:,} keys, one client, nobody else", outcome(start(leader, token, 1, keys, 20.0)))
     seconds = 60 * options.minutes
     load = start(leader, token, options.clients, keys, seconds)
     _tell("the same under full load", outcome(start(leader, token, 1, keys, seconds - 2)))
     _tell(f"{options.clients} clients", outcome(load))
-    elections = _figures(cluster, leader, management)["term"] - term
+    elections = _metrics(cluster, leader, management)["term"] - term
     print(f"elections in {options.minutes:g} minutes: {elections}", flush=True)
 
 
-def _figures(cluster: ServerCluster, server: ServerProcess, token: str) -> dict[str, Any]:
+def _metrics(cluster: ServerCluster, server: ServerProcess, token: str) -> dict[str, Any]:
     return wait_for(lambda: cluster.info(server, token), "figures")
 
 

@@ -59,18 +59,18 @@ def etcd_servers() -> Iterator[list[EtcdServer]]:
     members = [(f"e{n}", f"http://127.0.0.1:{ports[n]}", f"127.0.0.1:{ports[n + 3]}") for n in range(3)]
     cluster = ",".join(f"{name}={peer}" for name, peer, _ in members)
     servers: list[EtcdServer] = []
-    with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as stack:
+    with tempfile.TemporaryDirectory() as directory, contextlib.ExitStack() as stack:
         for name, peer, client in members:
             options = {
                 "name": name,
-                "data-dir": f"{folder}/{name}",
+                "data-dir": f"{directory}/{name}",
                 "initial-cluster": cluster,
                 "initial-advertise-peer-urls": peer,
                 "listen-peer-urls": peer,
                 "listen-client-urls": f"http://{client}",
                 "advertise-client-urls": f"http://{client}",
             }
-            log = stack.enter_context((Path(folder) / f"{name}.log").open("wb"))
+            log = stack.enter_context((Path(directory) / f"{name}.log").open("wb"))
             command = [shutil.which("etcd") or "etcd", *(f"--{key}={value}" for key, value in options.items())]
             servers.append(EtcdServer(client, command, log))
             stack.callback(servers[-1].kill)

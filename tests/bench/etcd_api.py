@@ -81,11 +81,11 @@ def _events(answer: bytes) -> int:
 
 @contextmanager
 def _coordd() -> Iterator[str]:
-    with tempfile.TemporaryDirectory() as folder, ServerCluster(Path(folder)) as cluster:
+    with tempfile.TemporaryDirectory() as directory, ServerCluster(Path(directory)) as cluster:
         cluster.bootstrap()
         agent = AgentProcess(cluster, "a")
         address = f"127.0.0.1:{free_ports(1)[0]}"
-        with (agent.folder / "agent.toml").open("a") as config:
+        with (agent.directory / "agent.toml").open("a") as config:
             config.write(f'[etcd]\naddress = "{address}"\nprogress_s = 5\n')
         agent.start()
         try:

@@ -48,8 +48,8 @@ def main() -> None:
     seed = options.seed if options.seed is not None else random.SystemRandom().getrandbits(32)
     print(f"seed {seed}", flush=True)
     with (
-        tempfile.TemporaryDirectory(dir=options.folder) as folder,
-        ServerCluster(Path(folder), extra=_DEFAULT) as cluster,
+        tempfile.TemporaryDirectory(dir=options.folder) as directory,
+        ServerCluster(Path(directory), extra=_DEFAULT) as cluster,
     ):
         cluster.bootstrap()
         bench = Bench(cluster, random.Random(seed))
@@ -146,20 +146,20 @@ class Bench:
         return self._term() - before
 
     def _term(self) -> int:
-        figures = self._cluster.info(self._cluster.whole())
-        assert figures is not None
-        return int(figures["term"])
+        metrics = self._cluster.info(self._cluster.whole())
+        assert metrics is not None
+        return int(metrics["term"])
 
     def end(self) -> list[str]:
         """What is wrong with what was written."""
         books = self._writers.finish()
-        figures = self._cluster.converged()
+        metrics = self._cluster.converged()
         with self._cluster.client(timeout=PATIENCE) as client:
             # In pieces: a long run writes more than fits into one answer.
             prefixes = sorted({key[: key.rindex("/") + 2] for key in books})
             found = [pair for prefix in prefixes for pair in client.kv_list(prefix, consistency="consistent")]
             wrong = violations(books, found)
-        if len({each["state_digest"] for each in figures}) != 1:
+        if len({each["state_digest"] for each in metrics}) != 1:
             wrong.append("the servers' states differ")
         acknowledged = sum(len(book.acknowledged) for book in books.values())
         unknown = sum(len(book.unknown) for book in books.values())

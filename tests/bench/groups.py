@@ -21,7 +21,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=5.0, help="of one measurement")
     options = parser.parse_args()
-    with tempfile.TemporaryDirectory() as folder, GroupCluster(Path(folder)) as cluster:
+    with tempfile.TemporaryDirectory() as directory, GroupCluster(Path(directory)) as cluster:
         cluster.bootstrap()
         leader = cluster.leader()
         other = next(server.name for server in cluster.servers if server is not leader)

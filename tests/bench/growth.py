@@ -146,7 +146,7 @@ def main() -> None:
     parser.add_argument("--keys", type=int, default=100_000)
     parser.add_argument("--watchers", type=int, default=100)
     options = parser.parse_args()
-    with tempfile.TemporaryDirectory() as folder, ServerCluster(Path(folder) / "cluster", 1) as cluster:
+    with tempfile.TemporaryDirectory() as directory, ServerCluster(Path(directory) / "cluster", 1) as cluster:
         cluster.bootstrap()
         asyncio.run(run(cluster, options.keys, options.watchers))
 

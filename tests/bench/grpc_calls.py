@@ -160,10 +160,12 @@ def call_in_turns(
     return len(latencies), latencies
 
 
-def follow(address: str, method: str, message: bytes, clients: int, count: Callable[[bytes], int], most: int) -> float:
+def follow(
+    address: str, method: str, message: bytes, clients: int, count: Callable[[bytes], int], maximum: int
+) -> float:
     """Seconds until each client has got so many things of the stream that answers this message. `count`: those in one answer."""
     callers = [_Caller(address, method) for _ in range(clients)]
-    left = dict.fromkeys(callers, most)
+    left = dict.fromkeys(callers, maximum)
     began = time.perf_counter()
     with selectors.DefaultSelector() as selector:
         for caller in callers:

@@ -69,9 +69,9 @@ def main() -> None:
     if shutil.which("wrk") is None:
         raise SystemExit("this needs wrk")
     count = 1 if options.consul else 3
-    with tempfile.TemporaryDirectory() as folder, ServerCluster(Path(folder), count) as cluster:
+    with tempfile.TemporaryDirectory() as directory, ServerCluster(Path(directory), count) as cluster:
         cluster.bootstrap()
-        script = Path(folder) / "put.lua"
+        script = Path(directory) / "put.lua"
         script.write_text(SCRIPT)
         agent = AgentProcess(cluster, "a")
         agent.start()

@@ -121,7 +121,7 @@ def main() -> None:
     options = parser.parse_args()
     times, rates, etcd = [], [], []
     for _ in range(options.rounds):
-        with tempfile.TemporaryDirectory() as folder, ServerCluster(Path(folder) / "cluster") as cluster:
+        with tempfile.TemporaryDirectory() as directory, ServerCluster(Path(directory) / "cluster") as cluster:
             cluster.bootstrap()
             found, often = asyncio.run(ours(cluster, options))
             times += found

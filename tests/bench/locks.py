@@ -15,7 +15,7 @@ import psutil
 
 from coordd.client._async.lock import AsyncLock
 from coordd.client.aio import AsyncClient
-from coordd.client.request_types import Ask
+from coordd.client.request_types import ClientRequest
 from coordd.messages.query import ListLocks, Locks
 from tests.e2e.cluster import ServerCluster
 
@@ -29,29 +29,29 @@ class WatchedClient(AsyncClient):
     woken = 0
     """Waits that a change has ended."""
 
-    async def ask(self, ask: Ask[T]) -> T:
+    async def ask(self, ask: ClientRequest[T]) -> T:
         began = time.monotonic()
         answer = await super().ask(ask)
         self.woken += time.monotonic() - began < ask.wait - 1
         return answer
 
 
-async def in_portions(locks: list[AsyncLock], *, taken: bool) -> None:
+async def in_chunks(locks: list[AsyncLock], *, taken: bool) -> None:
     for first in range(0, len(locks), AT_ONCE):
-        portion = locks[first : first + AT_ONCE]
-        await asyncio.gather(*(lock.acquire() if taken else lock.release() for lock in portion))
+        chunk = locks[first : first + AT_ONCE]
+        await asyncio.gather(*(lock.acquire() if taken else lock.release() for lock in chunk))
 
 
 async def hold(client: AsyncClient, watched: dict[str, psutil.Process], options: argparse.Namespace) -> None:
     """The first lock of each session has made it."""
     count = min(options.sessions or options.locks, options.locks)
     first = [client.lock(f"lock-{number}", ttl=options.ttl) for number in range(count)]
-    await in_portions(first, taken=True)
+    await in_chunks(first, taken=True)
     more = [
-        client.lock(f"lock-{number}", ttl=options.ttl, beside=first[number % count])
+        client.lock(f"lock-{number}", ttl=options.ttl, same_session_as=first[number % count])
         for number in range(count, options.locks)
     ]
-    await in_portions(more, taken=True)
+    await in_chunks(more, taken=True)
     await asyncio.sleep(options.ttl / 2)
     before = {name: sum(process.cpu_times()[:2]) for name, process in watched.items()}
     await asyncio.sleep(options.seconds)
@@ -59,7 +59,7 @@ async def hold(client: AsyncClient, watched: dict[str, psutil.Process], options:
         share = (sum(process.cpu_times()[:2]) - before[name]) / options.seconds
         print(f"{name}: {100 * share:.1f} % of one processor")
     print(f"{sum(lock.lost.is_set() for lock in first + more)} of {options.locks} locks were lost")
-    await in_portions(more + first, taken=False)
+    await in_chunks(more + first, taken=False)
 
 
 async def waiters(client: AsyncClient) -> int:
@@ -114,7 +114,7 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=30.0)
     parser.add_argument("--ttl", type=float, default=15.0)
     options = parser.parse_args()
-    with tempfile.TemporaryDirectory() as folder, ServerCluster(Path(folder) / "cluster", 1) as cluster:
+    with tempfile.TemporaryDirectory() as directory, ServerCluster(Path(directory) / "cluster", 1) as cluster:
         cluster.bootstrap()
         asyncio.run(measure(cluster, options))
 

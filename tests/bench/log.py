@@ -18,7 +18,7 @@ ENTRY_BYTES = 256
 KEPT = 10_000
 
 
-class Figures(NamedTuple):
+class Metrics(NamedTuple):
     """Of one batch, compaction, checkpoints and the way into raft.db included in all but the first two."""
 
     p50_us: float
@@ -34,8 +34,8 @@ def tend(log: JournaledLog) -> None:
         log.upkeep()
 
 
-def measure(folder: Path, batch: int, seconds: float) -> Figures:
-    store = LogStore.open(folder, "bench")
+def measure(directory: Path, batch: int, seconds: float) -> Metrics:
+    store = LogStore.open(directory, "bench")
     store.recover()
     log = JournaledLog(store)
     tend(log)
@@ -60,7 +60,7 @@ def measure(folder: Path, batch: int, seconds: float) -> Figures:
     used = log.fdatasyncs - syncs
     log.close()
     p99 = statistics.quantiles(durations, n=100)[98]
-    return Figures(statistics.median(durations), p99, worked / count * 1e6, used / count, count * batch / elapsed)
+    return Metrics(statistics.median(durations), p99, worked / count * 1e6, used / count, count * batch / elapsed)
 
 
 def main() -> None:
@@ -70,8 +70,8 @@ def main() -> None:
     parser.add_argument("--batches", type=int, nargs="+", default=[1, 32, 256], metavar="N", help="entries in each")
     options = parser.parse_args()
     for batch in options.batches:
-        with tempfile.TemporaryDirectory(dir=options.folder) as folder:
-            found = measure(Path(folder) / "data", batch, options.seconds)
+        with tempfile.TemporaryDirectory(dir=options.folder) as directory:
+            found = measure(Path(directory) / "data", batch, options.seconds)
         print(
             f"batch {batch:4}: p50 {found.p50_us:6.0f} µs, p99 {found.p99_us:6.0f} µs, processor {found.processor_us:5.0f} µs,"
             f" {found.fdatasyncs:.2f} fdatasyncs; {found.entries_per_second:9,.0f} entries/s"

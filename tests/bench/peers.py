@@ -56,7 +56,7 @@ def _parse() -> argparse.Namespace:
 
 
 def _coordd(options: argparse.Namespace) -> list[tuple[int, dict[str, Any]]]:
-    with tempfile.TemporaryDirectory() as folder, ServerCluster(Path(folder)) as cluster:
+    with tempfile.TemporaryDirectory() as directory, ServerCluster(Path(directory)) as cluster:
         cluster.bootstrap()
         management, token = tokens(cluster)
         return [(count, measure_once(cluster, management, token, count, options)) for count in options.clients]

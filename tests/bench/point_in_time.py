@@ -26,18 +26,18 @@ def put(number: int, size: int) -> tuple[int, bytes]:
     return 1, encode_command(CommandHeader(number, 0, 0, 0), encode(KvPut(f"key/{number % 10_000}", value)))
 
 
-def saved(folder: Path, size: int) -> Path:
+def saved(directory: Path, size: int) -> Path:
     """A backup behind one entry."""
-    machine = Machine.open(str(folder / "first.db"))
+    machine = Machine.open(str(directory / "first.db"))
     machine.apply(1, [put(1, size)])
     machine.close()
-    writer, export = ArchiveWriter(io.BytesIO()), Export(folder / "first.db", whole=True)
-    while portion := export.next():
-        writer.add(portion, other=export.other)
+    writer, export = ArchiveWriter(io.BytesIO()), Export(directory / "first.db", whole=True)
+    while chunk := export.next():
+        writer.add(chunk, other=export.other)
     export.close()
-    with (folder / "first.snap").open("wb") as file:
+    with (directory / "first.snap").open("wb") as file:
         writer.finish(export.info, file)
-    return folder / "first.snap"
+    return directory / "first.snap"
 
 
 def main() -> None:
@@ -46,16 +46,16 @@ def main() -> None:
     parser.add_argument("--bytes", type=int, default=1000)
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as name:
-        folder = Path(name)
-        backup = saved(folder, options.bytes)
+        directory = Path(name)
+        backup = saved(directory, options.bytes)
         log = BackupLog(log_of(backup), Start(1, 1, ""))
         for first in range(2, options.entries + 2, _PIECE):
             log.append([put(number, options.bytes) for number in range(first, first + _PIECE)], 0)
         log.close()
-        (folder / "work").mkdir()
+        (directory / "work").mkdir()
         with backup.open("rb") as file, tempfile.TemporaryFile() as one, tempfile.TemporaryFile() as two:
             began, used = time.perf_counter(), time.process_time()
-            state_at(Moment(index=options.entries + 1), backup, read(file, one), folder / "work", two)
+            state_at(Moment(index=options.entries + 1), backup, read(file, one), directory / "work", two)
             took, used = time.perf_counter() - began, time.process_time() - used
     memory = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024
     print(f"{options.entries} entries in {took:.1f} s ({used:.1f} s of a processor), {memory:.0f} MiB")

@@ -71,7 +71,7 @@ def _measure(command: list[str], options: argparse.Namespace) -> float:
 @contextmanager
 def _coordd(options: argparse.Namespace) -> Iterator[list[str]]:
     """A cluster with all the keys; the command that reads them, but for its last word."""
-    with tempfile.TemporaryDirectory() as folder, ServerCluster(Path(folder)) as cluster:
+    with tempfile.TemporaryDirectory() as directory, ServerCluster(Path(directory)) as cluster:
         cluster.bootstrap()
         management, token = tokens(cluster)
         value = random.Random(1).randbytes(VALUE_BYTES)

@@ -50,13 +50,13 @@ def main() -> None:
     if options.child:
         print(json.dumps(CHILDREN[options.child](json.loads(sys.stdin.readline()))))
         return
-    with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as stack:
-        lines = stack.enter_context(network(Path(folder)))
+    with tempfile.TemporaryDirectory() as directory, contextlib.ExitStack() as stack:
+        lines = stack.enter_context(network(Path(directory)))
         sites = [
-            stack.enter_context(Site(Path(folder), name, number, lines, options.servers if number == 1 else 1))
+            stack.enter_context(Site(Path(directory), name, number, lines, options.servers if number == 1 else 1))
             for number, name in enumerate(OWN, 1)
         ]
-        _trial(options, Path(folder), lines, *sites)
+        _trial(options, Path(directory), lines, *sites)
 
 
 # --- the network ------------------------------------------------------------------------------------------------------
@@ -85,7 +85,7 @@ def run(*command: str) -> None:
 
 
 @contextlib.contextmanager
-def network(folder: Path) -> Iterator[Lines]:
+def network(directory: Path) -> Iterator[Lines]:
     lines = Lines(f"c{uuid.uuid4().hex[:8]}")
     with contextlib.ExitStack() as stack:
         for namespace in (lines.name, *map(lines.site, range(1, 4))):
@@ -108,7 +108,7 @@ def network(folder: Path) -> Iterator[Lines]:
             for server in range(1, 10):
                 run("ip", "-n", there, "address", "add", f"10.0.0.{10 * number + server}/24", "dev", "wan")
             run("ip", "-n", there, "link", "set", "wan", "up")
-            switch = folder / f"switch{number}"
+            switch = directory / f"switch{number}"
             stack.enter_context(_running(lines.name, "vde_switch", "--hub", "--tap", near, "--sock", str(switch)))
             wait_for(lambda switch=switch: (switch / "ctl").exists(), "the switch")  # type: ignore[misc]
             delay = ["wirefilter", "-v", f"{switch}:tap://{far}", "-d", str(DELAY_MS)]
@@ -135,10 +135,10 @@ def _running(namespace: str, *command: str) -> Iterator[None]:
 class Site:
     """One cluster, and programs beside it."""
 
-    def __init__(self, folder: Path, name: str, number: int, lines: Lines, count: int) -> None:
-        self.name, self.folder, self.namespace = name, folder, lines.site(number)
+    def __init__(self, directory: Path, name: str, number: int, lines: Lines, count: int) -> None:
+        self.name, self.directory, self.namespace = name, directory, lines.site(number)
         self.servers = [
-            LocalServer(folder / f"{name}-{one}", f"{name}-{one}", (8310, 8311), f"10.0.0.{10 * number + one}")
+            LocalServer(directory / f"{name}-{one}", f"{name}-{one}", (8310, 8311), f"10.0.0.{10 * number + one}")
             for one in range(1, count + 1)
         ]
 
@@ -156,7 +156,7 @@ class Site:
 
     def coordctl(self, *words: str, check: bool = True) -> str:
         servers = ",".join(server.address for server in self.servers)
-        environment = clean_environment(self.folder, COORD_SERVERS=servers, COORD_TIMEOUT_S="60")
+        environment = clean_environment(self.directory, COORD_SERVERS=servers, COORD_TIMEOUT_S="60")
         command = ["ip", "netns", "exec", self.namespace, *program("coordctl"), *words]
         done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=PATIENCE, check=False)
         if check and done.returncode:
@@ -250,13 +250,13 @@ CHILDREN: dict[str, Callable[[dict[str, Any]], Any]] = {"fill": _fill, "content"
 # --- the trial --------------------------------------------------------------------------------------------------------
 
 
-def _trial(options: argparse.Namespace, folder: Path, lines: Lines, *sites: Site) -> None:
+def _trial(options: argparse.Namespace, directory: Path, lines: Lines, *sites: Site) -> None:
     one, two, three = sites
     for site in sites:
         wait_for(lambda site=site: site.coordctl("operator", "history", "on", check=False), site.name)  # type: ignore[misc]
     for site in (two, three):
-        one.coordctl("datacenter", "invite", "--out", str(folder / f"for-{site.name}"))
-        site.coordctl("datacenter", "join", str(folder / f"for-{site.name}"))
+        one.coordctl("datacenter", "invite", "--out", str(directory / f"for-{site.name}"))
+        site.coordctl("datacenter", "join", str(directory / f"for-{site.name}"))
     one.ask("fill", prefix="app/", keys=options.keys)
     two.ask("fill", prefix="two/", keys=options.keys // 100)
     began = time.monotonic()
@@ -265,7 +265,7 @@ def _trial(options: argparse.Namespace, folder: Path, lines: Lines, *sites: Site
     _await_same(sites)
     _say(f"{options.keys:,} keys copied to two sites after {time.monotonic() - began:.1f} s")
     _say(one.coordctl("datacenter", "list"))
-    one.coordctl("backup", "save", str(folder / "backup"))
+    one.coordctl("backup", "save", str(directory / "backup"))
     saved = one.ask("content", prefix="app/")
 
     programs = [
@@ -298,7 +298,7 @@ def _trial(options: argparse.Namespace, folder: Path, lines: Lines, *sites: Site
             _print_truth(site.name, found[OWN[site.name]], result["possible"])
 
     began = time.monotonic()
-    one.coordctl("backup", "restore", str(folder / "backup"))
+    one.coordctl("backup", "restore", str(directory / "backup"))
     wait_for(lambda: one.ask("content", prefix="app/") == saved, "the backup", PATIENCE)
     _await_same(sites)
     _say(f"dc1 restored, all the same after {time.monotonic() - began:.1f} s")

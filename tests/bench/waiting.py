@@ -49,7 +49,7 @@ def running() -> Iterator[tuple[dict[str, Any], psutil.Process]]:
         dev.wait()
 
 
-def figures(where: dict[str, Any], name: str) -> dict[str, Any]:
+def metrics(where: dict[str, Any], name: str) -> dict[str, Any]:
     """Of the agent or the server."""
     if name == "agent":
         client = Client(agent=where["agent"])
@@ -85,9 +85,9 @@ async def measure(where: dict[str, Any], process: psutil.Process, count: int) ->
             *(open_one(port, f"k{number}") for number in range(first, min(first + BATCH, count)))
         )
     took = await asyncio.to_thread(
-        wait_until, lambda: figures(where, "agent")["waiting_reads"] == count, f"waiting of {count} clients"
+        wait_until, lambda: metrics(where, "agent")["waiting_reads"] == count, f"waiting of {count} clients"
     )
-    await asyncio.to_thread(wait_until, lambda: figures(where, "server")["watches"] >= count, "watching of the server")
+    await asyncio.to_thread(wait_until, lambda: metrics(where, "server")["watches"] >= count, "watching of the server")
     memory = process.memory_info().rss
     print(f"{count} clients wait, each for its own key; {took:.1f} s after they had connected")
     print(f"the agent has {memory / MIB:.0f} MiB, {(memory - before) / count / 1024:.1f} KiB for each")
@@ -111,15 +111,15 @@ def main() -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (descriptors, descriptors))
     with running() as (where, agent):
         time.sleep(SETTLED_SECONDS)
-        idle = figures(where, "server")["watches"]
+        idle = metrics(where, "server")["watches"]
         asyncio.run(measure(where, agent, count))
         took = wait_until(
             lambda: (
-                (told := figures(where, "agent"))["waiting_reads"]
+                (told := metrics(where, "agent"))["waiting_reads"]
                 == told["subscriptions"]
                 == told["http_connections"]
                 == 0
-                and figures(where, "server")["watches"] <= idle
+                and metrics(where, "server")["watches"] <= idle
             ),
             "the end of all waiting",
         )

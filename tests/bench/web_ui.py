@@ -108,7 +108,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=4.0, help="of changes for each view")
     options = parser.parse_args()
-    with tempfile.TemporaryDirectory() as folder, dev(Path(folder)) as cluster:
+    with tempfile.TemporaryDirectory() as directory, dev(Path(directory)) as cluster:
         children = psutil.Process(cluster.process.pid).children()
         agent = next(one for one in children if "coordd_agent" in " ".join(one.cmdline()))
         with Client(agent=cluster.agent, timeout=SECONDS) as client:

@@ -77,22 +77,22 @@ class Model:
         self._to_disk: list[tuple[int, int]] = []
         self._writing = False
         self.latencies: list[float] = []
-        self.beats: list[float] = []
+        self.heartbeats: list[float] = []
 
     def run(self) -> Result:
         for _ in range(self.way.clients):
             self._pause()
         self._at(TURN, self._turn)
-        self._at(HEARTBEAT, self._beat)
+        self._at(HEARTBEAT, self._heartbeat)
         while self._agenda and self.now < SECONDS:
             self.now, _, action = heapq.heappop(self._agenda)
             action()
-        done, beats = sorted(self.latencies), sorted(self.beats)
+        done, heartbeats = sorted(self.latencies), sorted(self.heartbeats)
         return Result(
             len(done) / (SECONDS - WARM_UP),
             done[len(done) // 2],
             done[len(done) * 99 // 100],
-            beats[len(beats) * 99 // 100],
+            heartbeats[len(heartbeats) * 99 // 100],
         )
 
     def _at(self, when: float, action: Callable[[], None]) -> None:
@@ -126,15 +126,15 @@ class Model:
         self._link_free = max(self._link_free, self.now) + size / self.way.bandwidth
         return self._link_free + self.way.latency
 
-    def _beat(self) -> None:
+    def _heartbeat(self) -> None:
         sent = self.now
 
         def taken() -> None:
             if sent > WARM_UP:
-                self.beats.append(max(self.now, self._follower_free) - sent)
+                self.heartbeats.append(max(self.now, self._follower_free) - sent)
 
         self._at(self._through_link(50), taken)
-        self._at(self.now + HEARTBEAT, self._beat)
+        self._at(self.now + HEARTBEAT, self._heartbeat)
 
     def _arrived(self, last: int, size: int) -> None:
         self._follower_free = max(self._follower_free, self.now) + self.way.message
@@ -167,16 +167,18 @@ class Model:
         self._flush()
 
 
-def measure(way: Way, least: int, most: int) -> Result:
-    return Model(way, Window(least, most, MAX_BYTES, APPEND_BYTES)).run()
+def measure(way: Way, minimum: int, maximum: int) -> Result:
+    return Model(way, Window(minimum, maximum, MAX_BYTES, APPEND_BYTES)).run()
 
 
 def main() -> None:
     print(f"{'':<26} {'window':>8} {'writes/s':>9} {'p50 ms':>8} {'p99 ms':>8} {'heartbeat p99 ms':>17}")
     for way in WAYS:
-        for name, least, most in (("2", 2, 2), ("64", 64, 64), ("adaptive", 2, 64)):
-            rate, median, p99, beat = measure(way, least, most)
-            print(f"{way.name:<26} {name:>8} {rate:>9,.0f} {median * 1e3:>8.1f} {p99 * 1e3:>8.1f} {beat * 1e3:>17.1f}")
+        for name, minimum, maximum in (("2", 2, 2), ("64", 64, 64), ("adaptive", 2, 64)):
+            rate, median, p99, heartbeat = measure(way, minimum, maximum)
+            print(
+                f"{way.name:<26} {name:>8} {rate:>9,.0f} {median * 1e3:>8.1f} {p99 * 1e3:>8.1f} {heartbeat * 1e3:>17.1f}"
+            )
 
 
 if __name__ == "__main__":

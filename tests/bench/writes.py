@@ -25,7 +25,7 @@ def main() -> None:
     if options.child:
         _child(options)
         return
-    with tempfile.TemporaryDirectory(dir=options.folder) as folder, ServerCluster(Path(folder)) as cluster:
+    with tempfile.TemporaryDirectory(dir=options.folder) as directory, ServerCluster(Path(directory)) as cluster:
         cluster.bootstrap()
         management, token = tokens(cluster)
         for count in options.clients:
@@ -93,8 +93,8 @@ def _child(options: argparse.Namespace) -> None:
 
 def _syncs(cluster: ServerCluster, management: str) -> dict[str, int]:
     def ask(server: ServerProcess) -> int:
-        figures = wait_for(lambda: cluster.info(server, management), "figures")
-        return int(figures["fdatasyncs"])
+        metrics = wait_for(lambda: cluster.info(server, management), "figures")
+        return int(metrics["fdatasyncs"])
 
     return {server.name: ask(server) for server in cluster.servers}
 

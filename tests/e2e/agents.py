@@ -44,11 +44,11 @@ class AgentProcess(LocalAgent):
     ) -> None:
         """`compare_s`: how often it compares itself with the catalog."""
         dns_port, http_port = own_ports(2)
-        super().__init__(cluster.folder / f"agent-{name}", name, (dns_port, http_port))
+        super().__init__(cluster.directory / f"agent-{name}", name, (dns_port, http_port))
         self.cluster = cluster
         self.node, self.address = node or name, address
         self.compare_s = compare_s
-        self.services_dir = self.folder / "services.d"
+        self.services_dir = self.directory / "services.d"
         self.services_dir.mkdir()
         self.configure()
 
@@ -97,7 +97,7 @@ class AgentProcess(LocalAgent):
         assert isinstance(reply.value, Registered)
         return {one.service.id: one for one in reply.value.services}
 
-    def figures(self) -> dict[str, Any]:
+    def metrics(self) -> dict[str, Any]:
         try:
             reply = self.ask(InfoRequest())
         except CoorddError:

@@ -82,9 +82,9 @@ class Logging(Protocol):
     def log(self) -> str: ...
 
 
-def await_log(process: Logging, *texts: str) -> None:
+def await_log(process: Logging, *strings: str) -> None:
     """A running process writes its log in a thread of its own, some time after what it tells of."""
-    for text in texts:
+    for text in strings:
         wait_for(lambda text=text: text in process.log, f"{process.name} to log {text!r}")  # type: ignore[misc]
 
 
@@ -97,8 +97,8 @@ def run_as(program: LocalProgram, process: "subprocess.Popen[bytes] | Program") 
 class ServerProcess(LocalServer):
     """With settings that a test writes, and a process that is ready sooner."""
 
-    def __init__(self, folder: Path, name: str, raft_port: int, client_port: int) -> None:
-        super().__init__(folder, name, (raft_port, client_port))
+    def __init__(self, directory: Path, name: str, raft_port: int, client_port: int) -> None:
+        super().__init__(directory, name, (raft_port, client_port))
         self.environment: dict[str, str] = {}
         """For its process, beside what this one has."""
         self.error_output: int | None = None
@@ -133,9 +133,9 @@ class ServerCluster:
 
     name = "test"
 
-    def __init__(self, folder: Path, count: int = 3, extra: str = "") -> None:
+    def __init__(self, directory: Path, count: int = 3, extra: str = "") -> None:
         """`extra`: TOML for every server's configuration, such as "[raft]\\nelection_ms = 500"."""
-        self.folder = folder
+        self.directory = directory
         self.settings = tomllib.loads(extra)
         self.settings.setdefault("storage", {}).setdefault(
             "reserve_mib", 1
@@ -143,7 +143,7 @@ class ServerCluster:
         self._held = contextlib.ExitStack()
         ports = self.new_ports(2 * count)
         self.servers = [
-            ServerProcess(folder / f"s{n}", f"s{n}", ports[2 * n - 2], ports[2 * n - 1]) for n in range(1, count + 1)
+            ServerProcess(directory / f"s{n}", f"s{n}", ports[2 * n - 2], ports[2 * n - 1]) for n in range(1, count + 1)
         ]
         self.configure()
 
@@ -186,7 +186,7 @@ class ServerCluster:
 
     def join(self, name: str) -> ServerProcess:
         """A new server, configured to join and started; `add-peer` is still to come."""
-        server = ServerProcess(self.folder / name, name, *self.new_ports(2))
+        server = ServerProcess(self.directory / name, name, *self.new_ports(2))
         member = self.servers[0]
         join = {"address": member.client_address, "public_key": member.public_key}
         server.configure(self.name, {"join": join} | self.settings)
@@ -208,7 +208,7 @@ class ServerCluster:
 
         def found() -> ServerProcess | None:
             for server in self.servers:
-                if server.running and (figures := self.info(server, token)) and figures["role"] == "leader":
+                if server.running and (metrics := self.info(server, token)) and metrics["role"] == "leader":
                     return server
             return None
 
@@ -219,7 +219,7 @@ class ServerCluster:
         """For programs that find the cluster by themselves."""
         servers = ",".join(server.address for server in self.servers)
         return clean_environment(
-            self.folder, COORD_SERVERS=servers, COORD_TIMEOUT_S=f"{PATIENCE:g}", PYTHONUNBUFFERED="1"
+            self.directory, COORD_SERVERS=servers, COORD_TIMEOUT_S=f"{PATIENCE:g}", PYTHONUNBUFFERED="1"
         )
 
     def followers(self) -> list[ServerProcess]:
@@ -269,12 +269,12 @@ class ServerCluster:
 
         def attempt() -> ServerProcess | None:
             leader = self.leader()
-            figures = self.info(leader)
-            if figures is None or figures["role"] != "leader":
+            metrics = self.info(leader)
+            if metrics is None or metrics["role"] != "leader":
                 return None
             for server in self.servers:
                 others = self.info(server)
-                if others is None or others["applied_index"] < figures["commit_index"]:
+                if others is None or others["applied_index"] < metrics["commit_index"]:
                     return None
             return leader
 
@@ -284,9 +284,9 @@ class ServerCluster:
         """Wait until all running servers have applied the same index, and give their figures."""
 
         def equal() -> list[dict[str, Any]] | None:
-            figures = [self.info(server, token) for server in self.servers if server.running]
-            known = [each for each in figures if each is not None]
-            if len(known) < len(figures) or len({(each["applied_index"], each["last_index"]) for each in known}) != 1:
+            metrics = [self.info(server, token) for server in self.servers if server.running]
+            known = [each for each in metrics if each is not None]
+            if len(known) < len(metrics) or len({(each["applied_index"], each["last_index"]) for each in known}) != 1:
                 return None
             return known
 

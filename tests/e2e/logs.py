@@ -16,9 +16,9 @@ def entries(data: Path) -> Rows:
     return {index: (term, chain) for index, term, chain in found}
 
 
-def differences(folders: Iterable[Path], up_to: int) -> list[str]:
+def differences(directories: Iterable[Path], up_to: int) -> list[str]:
     """Where logs differ in the range that all have, up to an index that all have committed."""
-    logs = [entries(folder) for folder in folders]
+    logs = [entries(directory) for directory in directories]
     first = max(min(log) for log in logs)
     wrong = [] if first <= up_to else [f"no log has entries from {first} to {up_to} in common with the others"]
     for index in range(first, up_to + 1):

@@ -17,7 +17,7 @@ from coordd.transport.security import load_key_file
 from tests.e2e.agents import AgentProcess, coordctl
 from tests.e2e.cluster import ServerCluster, wait_for
 
-FOLDER = Path(__file__).with_name("saved")
+DIRECTORY = Path(__file__).with_name("saved")
 
 WRITES = 300
 KEYS = {f"numbers/{n:03}": str(n).encode() for n in range(WRITES)} | {"ключ": bytes(range(256)), "config/web": b"{}"}
@@ -37,25 +37,25 @@ DAY_MS = 24 * 3600 * 1000
 class SavedCluster(ServerCluster):
     """Its servers have addresses of their own within the loopback range, which stand in the replicated configuration."""
 
-    def __init__(self, folder: Path, extra: str = "") -> None:
-        super().__init__(folder, extra=extra)
+    def __init__(self, directory: Path, extra: str = "") -> None:
+        super().__init__(directory, extra=extra)
         for number, server in enumerate(self.servers, start=1):
             server.raft_address, server.client_address = f"127.83.7.{number}:8310", f"127.83.7.{number}:8311"
         self.configure()
 
     def unpack(self, file: Path) -> None:
         with tarfile.open(file) as archive:
-            archive.extractall(self.folder, filter="tar")  # keeps the folders closed to others
+            archive.extractall(self.directory, filter="tar")  # keeps the folders closed to others
         for server in self.servers:
-            server.keys = load_key_file(server.folder / "key")
-        (self.folder / "agent").rename(self.folder / "agent-web1")
+            server.keys = load_key_file(server.directory / "key")
+        (self.directory / "agent").rename(self.directory / "agent-web1")
         self.configure()
 
     def pack(self, file: Path) -> None:
         with tarfile.open(file, "w:xz", preset=9) as archive:
             for part in [f"{server.name}/{kind}" for server in self.servers for kind in ("key", "data")]:
-                archive.add(self.folder / part, part)
-            archive.add(self.folder / "agent-web1" / "data", "agent/data")
+                archive.add(self.directory / part, part)
+            archive.add(self.directory / "agent-web1" / "data", "agent/data")
 
     def agent(self) -> AgentProcess:
         return AgentProcess(self, "web1", address="10.1.0.2")
@@ -80,9 +80,9 @@ def _write_state(client: Client) -> None:
 
 
 def save(file: Path) -> None:
-    with tempfile.TemporaryDirectory() as folder:
+    with tempfile.TemporaryDirectory() as directory:
         extra = "[raft]\ncompact_after_entries = 100\ntrailing_entries = 50\n"
-        with SavedCluster(Path(folder), extra) as cluster:
+        with SavedCluster(Path(directory), extra) as cluster:
             cluster.bootstrap()
             agent = cluster.agent()
             agent.start()

@@ -206,9 +206,11 @@ def _of_key(book: Book, pair: KvPair | None) -> list[str]:
     if pair is None:
         return [f"{len(book.acknowledged)} acknowledged writes are lost"] if book.acknowledged else []
     wrong = []
-    least, most = len(book.acknowledged), len(book.acknowledged) + len(book.unknown)
-    if not least <= pair.version <= most:
-        wrong.append(f"changed {pair.version} times, {least} writes were acknowledged and {most - least} are unknown")
+    minimum, maximum = len(book.acknowledged), len(book.acknowledged) + len(book.unknown)
+    if not minimum <= pair.version <= maximum:
+        wrong.append(
+            f"changed {pair.version} times, {minimum} writes were acknowledged and {maximum - minimum} are unknown"
+        )
     if book.chained:
         return wrong + _of_chain(book, _numbers(pair.value), pair.version)
     last = book.acknowledged[-1] if book.acknowledged else 0

@@ -125,8 +125,8 @@ def anchors(page: Path) -> frozenset[str]:
 
 
 def test_all_links_between_pages_lead_somewhere() -> None:
-    folders = ("", "docs", "docs/dev", "coordd", "agent", "cli", "tests")
-    pages = [page for folder in folders for page in (ROOT / folder).glob("**/*.md" if folder else "*.md")]
+    directories = ("", "docs", "docs/dev", "coordd", "agent", "cli", "tests")
+    pages = [page for directory in directories for page in (ROOT / directory).glob("**/*.md" if directory else "*.md")]
     links = [(page, *link) for page in pages for link in LINK.findall(text_of(page))]
     assert links
     dead = []

@@ -14,7 +14,7 @@ from tests.correctness.sim.bugs import BUGS
 ROOT = Path(__file__).parents[2]
 PAGE = ROOT / "docs" / "dev" / "rules.md"
 RULES = range(1, 113)
-MOST_THAT_DO_NOT_APPLY = 15
+MAX_THAT_DO_NOT_APPLY = 15
 
 PLACE = re.compile(r"`([a-z_.]+):([A-Za-z_.0-9]+)`")
 TEST = re.compile(r"`(tests/[^`]+)`")
@@ -98,7 +98,7 @@ def test_the_removals_name_tests_that_exist() -> None:
 
 
 def test_few_rules_do_not_apply() -> None:
-    assert sum(row.reason.startswith("Does not apply") for row in ROWS) <= MOST_THAT_DO_NOT_APPLY
+    assert sum(row.reason.startswith("Does not apply") for row in ROWS) <= MAX_THAT_DO_NOT_APPLY
 
 
 def test_a_wrong_row_is_noticed() -> None:

@@ -35,7 +35,7 @@ MACHINE_PATHS = [b"/" + name + b"/" for name in (b"work", b"root")]
 
 
 def product_modules() -> list[Path]:
-    return sorted(module for name, folder in PACKAGES.items() for module in (folder / name).rglob("*.py"))
+    return sorted(module for name, directory in PACKAGES.items() for module in (directory / name).rglob("*.py"))
 
 
 def relative(path: Path) -> str:
@@ -73,9 +73,13 @@ def test_functions_stay_short() -> None:
 def test_no_folder_of_the_source_is_crowded() -> None:
     """`messages` and `client` stay flat, because programs import their modules."""
     entries = {
-        (folder, module.relative_to(folder).parts[0]) for module in product_modules() for folder in module.parents
+        (directory, module.relative_to(directory).parts[0])
+        for module in product_modules()
+        for directory in module.parents
     }
-    crowded = {relative(folder) for folder, count in Counter(folder for folder, _ in entries).items() if count > 26}
+    crowded = {
+        relative(directory) for directory, count in Counter(directory for directory, _ in entries).items() if count > 26
+    }
     assert crowded == {"coordd/coordd/client", "coordd/coordd/messages"}
     assert len([*(ROOT / "coordd" / "coordd").glob("[!_]*.py")]) <= 10
 
@@ -286,7 +290,7 @@ def lint_imports(tree: Path) -> subprocess.CompletedProcess[str]:
         env={
             **os.environ,
             "COLUMNS": "10000",
-            "PYTHONPATH": os.pathsep.join(str(tree / folder.name) for folder in PACKAGES.values()),
+            "PYTHONPATH": os.pathsep.join(str(tree / directory.name) for directory in PACKAGES.values()),
         },
         capture_output=True,
         text=True,
@@ -297,15 +301,15 @@ def lint_imports(tree: Path) -> subprocess.CompletedProcess[str]:
 def module_file(tree: Path, module: str) -> Path:
     """Where `module` lives below `tree`: its own file, or the __init__.py of a package that is there already."""
     package, *rest = module.split(".")
-    folder = (tree / PACKAGES[package].name).joinpath(package, *rest)
-    return folder / "__init__.py" if folder.is_dir() else folder.with_suffix(".py")
+    directory = (tree / PACKAGES[package].name).joinpath(package, *rest)
+    return directory / "__init__.py" if directory.is_dir() else directory.with_suffix(".py")
 
 
 def plant(tree: Path, imports: list[Import]) -> None:
     """Write the packages' outline below `tree`, and modules that do the imports."""
     shutil.copy(ROOT / "pyproject.toml", tree)
-    for name, folder in PACKAGES.items():
-        for package in (folder / name).rglob("__init__.py"):
+    for name, directory in PACKAGES.items():
+        for package in (directory / name).rglob("__init__.py"):
             copy = tree / package.relative_to(ROOT)
             copy.parent.mkdir(parents=True, exist_ok=True)
             copy.touch()

@@ -27,7 +27,7 @@ __all__ = ["Program", "run", "start"]
 PROGRAMS = {"coordd": "coordd.server.main", "coordd-agent": "coordd_agent.main", "coordctl": "coordd_cli.main"}
 LOADED = ("coordd.server.daemon", "coordd_agent.agent", "coordd_cli.connect", "coordd_cli.commands.keys.kv")
 """What the programs load when they run."""
-MOST_BYTES = 1 << 17
+MAX_BYTES = 1 << 17
 """Of a request."""
 _NUMBER = struct.Struct("i")
 
@@ -79,7 +79,7 @@ def start(
     """Standard input and output are /dev/null if no descriptor is given. `first`: Python code that runs before the program."""
     status, its_status = os.pipe()
     request = pickle.dumps((name, tuple(arguments), dict(environment), os.getcwd(), first))
-    assert len(request) <= MOST_BYTES
+    assert len(request) <= MAX_BYTES
     with open(os.devnull, "r+b") as nothing:
         streams = [nothing.fileno() if stream is None else stream for stream in (stdin, stdout, stderr)]
         socket.send_fds(_server(environment.get("LD_PRELOAD", "")), [request], [*streams, its_status])
@@ -134,7 +134,7 @@ def _serve(door: socket.socket) -> None:
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     server = os.getpid()
     while True:
-        request, descriptors, _, _ = socket.recv_fds(door, MOST_BYTES, 4)
+        request, descriptors, _, _ = socket.recv_fds(door, MAX_BYTES, 4)
         if not request:
             os._exit(0)
         if os.fork() == 0:
@@ -160,8 +160,8 @@ def _watch(request: tuple[str, tuple[str, ...], dict[str, str], str, str], strea
         for number, stream in enumerate(streams):
             os.dup2(stream, number)
             os.close(stream)
-        name, arguments, environment, folder, first = request
-        os.chdir(folder)
+        name, arguments, environment, directory, first = request
+        os.chdir(directory)
         os.environ.clear()
         os.environ.update(environment)
         sys.argv = [name, *arguments]

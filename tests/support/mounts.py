@@ -16,14 +16,14 @@ OWN_MOUNTS = ["unshare", "--mount", "--propagation=slave"]
 
 
 @contextmanager
-def told_to_all(folder: Path) -> Iterator[None]:
+def told_to_all(directory: Path) -> Iterator[None]:
     """Processes with mounts of their own hear when one below this folder ends."""
-    subprocess.run(["mount", "--bind", str(folder), str(folder)], check=True, timeout=30)
+    subprocess.run(["mount", "--bind", str(directory), str(directory)], check=True, timeout=30)
     try:
-        subprocess.run(["mount", "--make-shared", str(folder)], check=True, timeout=30)
+        subprocess.run(["mount", "--make-shared", str(directory)], check=True, timeout=30)
         yield
     finally:
-        subprocess.run(["umount", "--lazy", str(folder)], check=True, timeout=30)
+        subprocess.run(["umount", "--lazy", str(directory)], check=True, timeout=30)
 
 
 def ask_names_at(address: str, resolv_conf: Path) -> list[str]:

@@ -7,12 +7,12 @@ from typing import Annotated, Any, Literal, TypeVar, Union, get_args, get_origin
 import msgspec
 from hypothesis import strategies as st
 
-__all__ = ["TEXTS", "of_type"]
+__all__ = ["STRINGS", "of_type"]
 
 T = TypeVar("T")
 
 NESTED = "[" * 5000 + "]" * 5000
-TEXTS = st.sampled_from(
+STRINGS = st.sampled_from(
     ["", "a", "b", "n1", "web", "k/1", "t", "m", "jwt", "{}", "10s", "127.0.0.1"]
 ) | st.sampled_from(
     [
@@ -41,7 +41,7 @@ TEXTS = st.sampled_from(
 _PLAIN: dict[Any, st.SearchStrategy[Any]] = {
     int: st.integers(0, 3) | st.sampled_from([-(1 << 63), -1, 1 << 31, (1 << 63) - 1, (1 << 64) - 1]),
     float: st.sampled_from([0.0, -1.5, 1e308, float("inf"), float("nan")]),
-    str: TEXTS,
+    str: STRINGS,
     bytes: st.sampled_from([b"", b"\xff\0", b"\1" * 32, bytes([0x91]) * 2000]),
     bool: st.booleans(),
     NoneType: st.none(),

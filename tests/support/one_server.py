@@ -69,7 +69,7 @@ class OneServer:
         machine = self.world.machine
         return not isinstance(body, Read) or machine.topic_index(machine.topics(body.query)) > body.index
 
-    def rights(self, token: str) -> tuple[str, Authorizer]:
+    def permissions(self, token: str) -> tuple[str, Authorizer]:
         """Raises: DeniedError."""
         if not self.world.machine.acl_enabled:
             return "", ALLOW_ALL
@@ -78,30 +78,30 @@ class OneServer:
             raise DeniedError("ACL token not found")
         return found
 
-    def demand(self, token: str, item: Command | Query | Body) -> tuple[str, Authorizer]:
+    def require(self, token: str, item: Command | Query | Body) -> tuple[str, Authorizer]:
         """As servers do. Raises: DeniedError."""
-        accessor, authorizer = self.rights(token)
+        accessor, authorizer = self.permissions(token)
         for permission in self.world.machine.required(item):
-            permission.demand(authorizer)
+            permission.require(authorizer)
         return accessor, authorizer
 
     def answer(self, body: Body, token: str = "") -> ReplyBody:
         """At once, also to a blocking read. Raises: RequestError."""
         machine = self.world.machine
         if machine.required(body):
-            self.demand(token, body)
+            self.require(token, body)
         match body:
             case Write():
                 return Written(self._write(body, token))
             case Read(query=query) | Subscribe(query=query):
-                accessor, authorizer = self.demand(token, query)
+                accessor, authorizer = self.require(token, query)
                 found = machine.query(query, authorizer, accessor)
                 if isinstance(body, Subscribe):
                     return View(body.subscription, found.index, 0, found.value, filtered=found.filtered)
                 return ReadResult(found.index, found.value, filtered=found.filtered)
             case RenewSession(session=session):
                 if not body.only_look:
-                    self.demand(token, DestroySession(session))
+                    self.require(token, DestroySession(session))
                 if not (alive := machine.sessions_alive({session})):
                     raise NotFoundError("there is no such session")
                 return Renewed(alive[0].ttl_ms)
@@ -120,8 +120,8 @@ class OneServer:
             case ServersRequest():
                 return Servers(self.cluster_id, self.cluster_name, (self.server,), 3)
             case InfoRequest():
-                figures = {"role": "leader", "term": self.world.term, "last_index": 9, "ready": True}
-                return Info(figures, (PeerInfo(self.server.id, "leader", 9, 0),))
+                metrics = {"role": "leader", "term": self.world.term, "last_index": 9, "ready": True}
+                return Info(metrics, (PeerInfo(self.server.id, "leader", 9, 0),))
             case BootstrapRequest() | Keepalive() | RemoveServersRequest() | TransferRequest():
                 return Ok(1)
         raise InvalidError(f"the test says nothing about {type(body).__name__}")
@@ -131,7 +131,7 @@ class OneServer:
         if levels.level_of(command) > self.supported:
             raise InvalidError("unreadable command: Expected `array` of at most length 9, got 10")
         meant = self.world.machine.known_ids(command)
-        _, authorizer = self.demand(token, meant)
+        _, authorizer = self.require(token, meant)
         if isinstance(meant, Transaction):
             meant = narrowed(meant.steps, authorizer)
         result = self.run(meant, body.client, body.number, body.lowest)

@@ -12,9 +12,9 @@ from coordd.errors import BusyError
 from coordd.quotas import (
     OF_CONNECTION,
     OF_HOST,
-    OF_STRANGERS,
     OF_TOKEN,
     RESERVED,
+    UNAUTHENTICATED,
     Caller,
     Held,
     OverShareError,
@@ -22,7 +22,7 @@ from coordd.quotas import (
 )
 
 CALLERS: list[tuple[Caller, bool]] = [
-    *((((OF_STRANGERS, ""), (OF_CONNECTION, number)), False) for number in range(4)),
+    *((((UNAUTHENTICATED, ""), (OF_CONNECTION, number)), False) for number in range(4)),
     *((((OF_TOKEN, token), (OF_CONNECTION, number)), False) for token in "ab" for number in range(3)),
     (((OF_HOST, "h1"),), False),
     (((OF_CONNECTION, 9),), True),
@@ -75,7 +75,7 @@ def filled(places: Places, caller: Caller) -> int:
 
 def test_one_client_without_a_token_keeps_nobody_out() -> None:
     places = Places(64, "reads")
-    assert [filled(places, ((OF_STRANGERS, ""), (OF_CONNECTION, number))) for number in range(3)] == [16, 0, 0]
+    assert [filled(places, ((UNAUTHENTICATED, ""), (OF_CONNECTION, number))) for number in range(3)] == [16, 0, 0]
     assert [filled(places, ((OF_TOKEN, "a"), (OF_CONNECTION, number))) for number in (7, 8)] == [16, 16]
     places.take(((OF_TOKEN, "c"),), 10)
     places.take(((OF_TOKEN, "d"),), 2)

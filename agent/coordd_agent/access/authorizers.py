@@ -41,7 +41,7 @@ _MAX_RULES_BYTES = 16 * 1024 * 1024
 _MAX_TOKEN_LENGTH = 4096
 """Servers refuse longer tokens, so the agent does not send them."""
 _ASK_S = 5.0
-MOST_ASKED = 4
+MAX_ASKED = 4
 
 _Key = str | bytes
 
@@ -132,9 +132,9 @@ class Authorizers:
 
     async def proves_management(self, token: str) -> bool:
         """Return whether this is a management token, and ask a server if necessary. At most
-        `MOST_ASKED` are checked at once, so that a flood of wrong tokens does not reach the
+        `MAX_ASKED` are checked at once, so that a flood of wrong tokens does not reach the
         servers."""
-        if not token or self.enabled is False or self._asking >= MOST_ASKED:
+        if not token or self.enabled is False or self._asking >= MAX_ASKED:
             return False
         self._asking += 1
         try:

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from coordd.access.sealing import hash_of
 from coordd.access.token_file import read_secret
-from coordd.backoff import Pause
+from coordd.backoff import Backoff
 from coordd.client import request_types
 from coordd.errors import ConfigError, ConflictError, CoorddError, DeniedError
 from coordd.messages.acl import AclEnrol
@@ -32,9 +32,9 @@ _ASK_S = 10.0
 _ACCESSORS = uuid.UUID("0b7a2c55-7ad0-4a7c-8f33-5d0f3ad1c0de")
 
 
-def kept_token(folder: Path) -> str:
+def kept_token(directory: Path) -> str:
     """Return the secret that this agent has chosen, or "" if there is none. Raises: StorageError."""
-    return (read_small(folder / TOKEN_FILE) or b"").decode("ascii", "replace").strip()
+    return (read_small(directory / TOKEN_FILE) or b"").decode("ascii", "replace").strip()
 
 
 def renewal(join_file: Path) -> str:
@@ -47,7 +47,7 @@ class Enrolment:
         self,
         node: str,
         datacenter: str,
-        folder: Path,
+        directory: Path,
         join_file: Path,
         cluster: ClusterClient,
         on_token: Callable[[str], None],
@@ -59,7 +59,7 @@ class Enrolment:
         self._proofs = proofs
         self._exposure = ""
         """Why others may read the join token, as it was last logged."""
-        self._node, self._datacenter, self._folder = node, datacenter, folder
+        self._node, self._datacenter, self._directory = node, datacenter, directory
         self._join_file = join_file
         self._cluster = cluster
         self._on_token = on_token
@@ -67,7 +67,7 @@ class Enrolment:
         """Set when the first attempt has ended. Requests before that would be denied."""
 
     async def run(self) -> None:
-        backoff, told = Pause(_RETRY_S, _MAX_RETRY_S), ""
+        backoff, told = Backoff(_RETRY_S, _MAX_RETRY_S), ""
         while True:
             try:
                 secret = await asyncio.to_thread(self._secret)
@@ -86,13 +86,13 @@ class Enrolment:
                     how = f"; {renewal(self._join_file)}" if isinstance(error, DeniedError | ConfigError) else ""
                     log.warning("no token yet: %s%s", told, how)
             self.tried.set()
-            await asyncio.sleep(backoff.spread())
+            await asyncio.sleep(backoff.next_with_jitter())
 
     def _secret(self) -> str:
-        if known := kept_token(self._folder):
+        if known := kept_token(self._directory):
             return known
         drawn = secrets.token_urlsafe(24)
-        write_durably(self._folder / TOKEN_FILE, drawn.encode() + b"\n")
+        write_durably(self._directory / TOKEN_FILE, drawn.encode() + b"\n")
         return drawn
 
     def _join_token(self) -> str:

@@ -43,21 +43,21 @@ def judged(judge: Judge, change: Change) -> Change:
     return apply
 
 
-def demand(authorizer: Authorizer, known: Registrations, node: str, body: LocalBody) -> None:
+def require(authorizer: Authorizer, known: Registrations, node: str, body: LocalBody) -> None:
     """Raises: DeniedError if the caller may not send this request; NotFoundError."""
     match body:
         case RegisterService(service=service, checks=checks):
-            demand_registration(authorizer, known, node, service, {one.id for one in checks})
+            require_registration(authorizer, known, node, service, {one.id for one in checks})
         case SetMaintenance(service_id=""):
-            demand_change(authorizer, known, node)
+            require_change(authorizer, known, node)
         case DeregisterService(service_id=service_id) | SetMaintenance(service_id=service_id):
-            demand_change(authorizer, known, node, service_id, unknown_service(service_id))
+            require_change(authorizer, known, node, service_id, unknown_service(service_id))
         case UpdateTtlCheck(check_id=check_id):
-            demand_check(authorizer, known, node, check_id, unknown_check(check_id))
+            require_check(authorizer, known, node, check_id, unknown_check(check_id))
         case Reload() | Leave():
-            authorizer.demand("agent", node, "write")
+            authorizer.require("agent", node, "write")
         case ReadLog():
-            authorizer.demand("agent", node, "read")
+            authorizer.require("agent", node, "read")
 
 
 def owner_of(service_id: str, known: Registrations, node: str) -> tuple[str, str]:
@@ -66,7 +66,7 @@ def owner_of(service_id: str, known: Registrations, node: str) -> tuple[str, str
     return ("service", service.definition.name) if service is not None else ("node", node)
 
 
-def demand_change(
+def require_change(
     authorizer: Authorizer, known: Registrations, node: str, service_id: str = "", absent: NotFoundError | None = None
 ) -> None:
     """Raises: DeniedError if the caller may not change what belongs to this service, or to the
@@ -76,50 +76,52 @@ def demand_change(
         (service_id and service_id not in known.services) or not authorizer.allows(*owner, "read")
     ):
         raise absent
-    authorizer.demand(*owner, "write")
+    authorizer.require(*owner, "write")
 
 
-def demand_check(authorizer: Authorizer, known: Registrations, node: str, check_id: str, absent: NotFoundError) -> None:
-    """Do the same as `demand_change` for the owner of a check."""
+def require_check(
+    authorizer: Authorizer, known: Registrations, node: str, check_id: str, absent: NotFoundError
+) -> None:
+    """Do the same as `require_change` for the owner of a check."""
     if (check := known.checks.get(check_id)) is None:
         raise absent
-    demand_change(authorizer, known, node, check.service_id, absent)
+    require_change(authorizer, known, node, check.service_id, absent)
 
 
-def demand_registration(
+def require_registration(
     authorizer: Authorizer, known: Registrations, node: str, service: ServiceDefinition, check_ids: Iterable[str]
 ) -> None:
     """Raises: DeniedError, BusyError."""
-    authorizer.demand("service", service.name, "write")
+    authorizer.require("service", service.name, "write")
     if (before := known.services.get(service.id or service.name)) is not None:
-        authorizer.demand("service", before.definition.name, "write", told=("service", service.id or service.name))
+        authorizer.require("service", before.definition.name, "write", told=("service", service.id or service.name))
     else:
-        _demand_room(authorizer, known, node, known.services, MAX_SERVICES, "services")
-    demand_check_ids(authorizer, known, node, check_ids)
+        _require_room(authorizer, known, node, known.services, MAX_SERVICES, "services")
+    require_check_ids(authorizer, known, node, check_ids)
 
 
-def demand_check_ids(authorizer: Authorizer, known: Registrations, node: str, check_ids: Iterable[str]) -> None:
+def require_check_ids(authorizer: Authorizer, known: Registrations, node: str, check_ids: Iterable[str]) -> None:
     """Raises: DeniedError or BusyError. A new check replaces the one that has its id."""
     is_new = False
     for check_id in check_ids:
         if (check := known.checks.get(check_id)) is not None:
-            authorizer.demand(*owner_of(check.service_id, known, node), "write", told=("service", check_id))
+            authorizer.require(*owner_of(check.service_id, known, node), "write", told=("service", check_id))
         else:
             is_new = True
     if is_new:
-        _demand_room(authorizer, known, node, [one.service_id for one in known.checks.values()], MAX_CHECKS, "checks")
+        _require_room(authorizer, known, node, [one.service_id for one in known.checks.values()], MAX_CHECKS, "checks")
 
 
-def _demand_room(
-    authorizer: Authorizer, known: Registrations, node: str, owners: Collection[str], most: int, what: str
+def _require_room(
+    authorizer: Authorizer, known: Registrations, node: str, owners: Collection[str], maximum: int, what: str
 ) -> None:
     """Raises: BusyError if the remaining places on this host are for others. Everything that a
     token may change counts as its own. `owners` has the service of each registered thing."""
-    if len(owners) < OF_TOKEN.part * most or authorizer.unrestricted:
+    if len(owners) < OF_TOKEN.part * maximum or authorizer.unrestricted:
         return
-    if len(owners) >= most - most // RESERVED:
+    if len(owners) >= maximum - maximum // RESERVED:
         raise BusyError(f"too many {what} at this agent: the places that are left are for management")
-    if sum(authorizer.allows(*owner_of(one, known, node), "write") for one in owners) >= OF_TOKEN.part * most:
+    if sum(authorizer.allows(*owner_of(one, known, node), "write") for one in owners) >= OF_TOKEN.part * maximum:
         raise OverShareError(f"too many {what} {OF_TOKEN.whose} at this agent; deregister some")
 
 

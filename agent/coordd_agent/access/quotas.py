@@ -47,7 +47,7 @@ class TokenQuota:
         try:
             held.take(self._slots(token, size))
         except BusyError as error:
-            record_refusal(self._limit, f"{error.text} (limit: {self._places.most})")
+            record_refusal(self._limit, f"{error.text} (limit: {self._places.maximum})")
             raise
         return held
 
@@ -95,7 +95,7 @@ class TokenQuota:
             else:
                 self.release(granted.result())
             if isinstance(error, TimeoutError):
-                record_refusal(self._limit, f"timed out behind {self._places.most} concurrent requests")
+                record_refusal(self._limit, f"timed out behind {self._places.maximum} concurrent requests")
                 raise TimedOutError("deadline exceeded while waiting for earlier requests") from None
             raise
 

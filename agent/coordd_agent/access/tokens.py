@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Literal, TypeAlias
 
 from coordd.access.token_file import read_secret
-from coordd.backoff import Pause
+from coordd.backoff import Backoff
 from coordd.errors import ConfigError, CoorddError, DeniedError, NotFoundError
 from coordd.messages.query import ResolveToken, TokenRules
 from coordd.processes.file_access import exposure, is_file
@@ -21,7 +21,7 @@ log = logging.getLogger(__name__)
 _ASK_EVERY_S = 60.0
 RETRY_S, MAX_RETRY_S = 0.5, 10.0
 Use: TypeAlias = Literal["agent", "dns", "default"]
-_MOST_USERS = 1_024
+_MAX_USERS = 1_024
 
 
 def read_token(path: Path | None) -> str:
@@ -69,10 +69,10 @@ class OwnToken:
         self._ask.set()
 
     async def run(self) -> None:
-        backoff = Pause(RETRY_S, MAX_RETRY_S)
+        backoff = Backoff(RETRY_S, MAX_RETRY_S)
         while True:
             self._ask.clear()
-            pause = backoff.spread()
+            pause = backoff.next_with_jitter()
             if await self._look():
                 backoff.reset()
                 pause = _ASK_EVERY_S
@@ -174,14 +174,14 @@ class Tokens:
         return self._set.get("default", "")
 
 
-def _tokens_in(folder: Path | None) -> dict[str, str]:
+def _tokens_in(directory: Path | None) -> dict[str, str]:
     """Return the token in each file of a folder, by the file's name. Raises: ConfigError."""
-    if folder is None:
+    if directory is None:
         return {}
     try:
-        files = [file for file in sorted(folder.iterdir()) if is_file(file) and not file.name.startswith(".")]
+        files = [file for file in sorted(directory.iterdir()) if is_file(file) and not file.name.startswith(".")]
     except OSError as error:
-        raise ConfigError(f"etcd.users_dir {folder} can't be read: {error.strerror}") from error
-    if len(files) > _MOST_USERS:
-        raise ConfigError(f"etcd.users_dir {folder} has {len(files)} files: at most {_MOST_USERS} users have a token")
+        raise ConfigError(f"etcd.users_dir {directory} can't be read: {error.strerror}") from error
+    if len(files) > _MAX_USERS:
+        raise ConfigError(f"etcd.users_dir {directory} has {len(files)} files: at most {_MAX_USERS} users have a token")
     return {file.name: read_token(file) for file in files}

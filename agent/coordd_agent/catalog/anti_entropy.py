@@ -27,7 +27,7 @@ from dataclasses import dataclass
 
 import msgspec
 
-from coordd.backoff import Pause
+from coordd.backoff import Backoff
 from coordd.client import request_types
 from coordd.errors import ConflictError, CoorddError, DeniedError, InvalidError
 from coordd.messages.command import AgentRun, CheckDefinition, Deregister, Done, LockGrant, Register, ServiceDefinition
@@ -68,7 +68,7 @@ _REFUSALS = (DeniedError, InvalidError)
 _REPLACED_S = 10.0
 """How long a node may belong to another agent before anybody is told. When an agent is replaced,
 the former one counts as alive for some seconds."""
-_MOST_CLAIM_S = 10.0
+_MAX_CLAIM_S = 10.0
 """Longest pause between two attempts to claim a node from another agent, which may have died."""
 
 
@@ -78,7 +78,7 @@ class Pushed:
     problem: str
 
 
-class Syncer:
+class AntiEntropy:
     def __init__(
         self,
         node: LocalNode,
@@ -252,7 +252,7 @@ class Syncer:
         return True
 
     async def run(self) -> None:
-        backoff = Pause(_RETRY_S, _MAX_RETRY_S)
+        backoff = Backoff(_RETRY_S, _MAX_RETRY_S)
         while not self._stopped:
             wanted = self._wanted
             self._changed.clear()
@@ -272,7 +272,7 @@ class Syncer:
                     await _wait(self._awaited, FOLD_S)
             else:
                 self._copy = None
-                await _wait(self._changed, backoff.spread())
+                await _wait(self._changed, backoff.next_with_jitter())
 
     def _set_stalled(self, is_stalled: bool) -> None:
         if is_stalled != self.is_stalled:
@@ -425,7 +425,7 @@ class Syncer:
             self.node_lost()
             return
         self._conflict_since = self._conflict_since or time.monotonic()
-        self._refusals.add(self._node_item, None, error, time.monotonic(), _MOST_CLAIM_S)
+        self._refusals.add(self._node_item, None, error, time.monotonic(), _MAX_CLAIM_S)
         if self._may_be_replaced:
             self._copy = None
             return

@@ -26,7 +26,7 @@ from coordd.services.check_kinds import CONFLICT_CHECK, RESERVED_CHECKS
 from coordd_agent.catalog.batches import Batch, atomic_groups, by_owner, pack, single_items
 from coordd_agent.services.registry import Registry
 
-LEAST_S, MOST_S = 1.0, 60.0
+MIN_S, MAX_S = 1.0, 60.0
 """Shortest and longest pause before the next attempt. It doubles each time."""
 _LASTING = 4
 """After a pause of so many times the shortest one, an item counts as refused for long: after seven seconds."""
@@ -296,15 +296,15 @@ class Refusals:
         self._known = {item: one for item, one in self._known.items() if one.until > now and one.what == what_of(item)}
         return frozenset(self._known)
 
-    def add(self, item: Item, what: object, error: CoorddError, now: float, most_s: float = MOST_S) -> None:
+    def add(self, item: Item, what: object, error: CoorddError, now: float, max_s: float = MAX_S) -> None:
         before = self._tried_again.get(item)
-        pause = min(before.pause * 2, most_s) if before is not None else LEAST_S
+        pause = min(before.pause * 2, max_s) if before is not None else MIN_S
         self._known[item] = _Refusal(error, what, now + pause, pause)
 
     def lasts(self, item: Item) -> bool:
         """Return whether an item that is being tried again was refused for some seconds already."""
         before = self._tried_again.get(item)
-        return before is not None and before.pause >= _LASTING * LEAST_S
+        return before is not None and before.pause >= _LASTING * MIN_S
 
     def end_round(self) -> None:
         self._tried_again = {}

@@ -19,17 +19,17 @@ from coordd_agent.cluster.client import ClusterClient
 log = logging.getLogger(__name__)
 
 _FIRST_INTERVAL_S = 1.0
-LEAST_S, MOST_S = 0.1, 60.0
+MIN_S, MAX_S = 0.1, 60.0
 LAG_S = 0.2
 """Pause before a refused heartbeat is repeated: that server may not know the node yet."""
 PATIENCE_S = 2.0
 """Timeout of a heartbeat. A later answer would say nothing about the present."""
-LEAST_PAUSE_S = 15.0
-_BEATS_PER_REPORT = 15
+MIN_PAUSE_S = 15.0
+_HEARTBEATS_PER_REPORT = 15
 _SAMPLES = 5
 """Measurements kept for each server. The shortest counts: busy hosts cause longer ones."""
 _SERVERS = 16
-_LEAST_MOVE_S, _LEAST_MOVE_SHARE = 0.001, 0.2
+_MIN_MOVE_S, _MIN_MOVE_SHARE = 0.001, 0.2
 
 
 class Position:
@@ -49,12 +49,12 @@ class Position:
         self._samples: OrderedDict[str, deque[float]] = OrderedDict()
         self._measured = ("", 0.0)
         self._told = ORIGIN
-        self._next_report = clock() + LEAST_PAUSE_S  # the first measurements are not precise enough
+        self._next_report = clock() + MIN_PAUSE_S  # the first measurements are not precise enough
 
-    def added_to(self, beat: AgentBeat) -> AgentBeat:
+    def added_to(self, heartbeat: AgentBeat) -> AgentBeat:
         server, seconds = self._measured
         return msgspec.structs.replace(
-            beat, coordinate=self.coordinate, measured_server=server, round_trip_us=int(seconds * 1e6)
+            heartbeat, coordinate=self.coordinate, measured_server=server, round_trip_us=int(seconds * 1e6)
         )
 
     def answered(self, reply: BeatTaken, seconds: float) -> None:
@@ -75,7 +75,7 @@ class Position:
         now = self._clock()
         if now < self._next_report or not self._has_moved():
             return
-        self._next_report = now + max(LEAST_PAUSE_S, _BEATS_PER_REPORT * interval)
+        self._next_report = now + max(MIN_PAUSE_S, _HEARTBEATS_PER_REPORT * interval)
         coordinate = self.coordinate
         try:
             await self._cluster.write(UpdateCoordinates(((self._node, coordinate),)), numbered=False)
@@ -88,13 +88,13 @@ class Position:
             return self.coordinate is not ORIGIN
         way = round_trip(self._told, self.coordinate) - self._told.height - self.coordinate.height
         size = round_trip(self._told, ORIGIN)
-        return way + abs(self._told.height - self.coordinate.height) > _LEAST_MOVE_S + _LEAST_MOVE_SHARE * size
+        return way + abs(self._told.height - self.coordinate.height) > _MIN_MOVE_S + _MIN_MOVE_SHARE * size
 
 
-class Beats:
+class Heartbeats:
     def __init__(
         self,
-        beat: AgentBeat,
+        heartbeat: AgentBeat,
         cluster: ClusterClient,
         *,
         on_taken: Callable[[float], None],
@@ -113,9 +113,9 @@ class Beats:
         """
         self.taken_at: float | None = None
         """Monotonic time at which a server last accepted a heartbeat."""
-        self._said = beat
+        self._said = heartbeat
         self._cluster = cluster
-        self.position = Position(beat.node, cluster)
+        self.position = Position(heartbeat.node, cluster)
         self._report: asyncio.Task[None] | None = None
         self._on_taken = on_taken
         self._on_unknown = on_unknown
@@ -129,7 +129,7 @@ class Beats:
         self._stopped = False
         self._wanted = asyncio.Event()
 
-    def beat_now(self) -> None:
+    def heartbeat_now(self) -> None:
         """Send a heartbeat at once. The catalog has just accepted the node as this agent's, and
         earlier heartbeats did not count for it."""
         self._refused = False
@@ -150,7 +150,7 @@ class Beats:
         problem = ""
         while not self._stopped:
             began = loop.time()
-            was, problem = problem, await self._beat()
+            was, problem = problem, await self._heartbeat()
             if problem and not was:
                 log.warning("heartbeat not taken: %s", problem)
             elif was and not problem:
@@ -163,7 +163,7 @@ class Beats:
                     await self._wanted.wait()
             self._wanted.clear()
 
-    async def _beat(self) -> str:
+    async def _heartbeat(self) -> str:
         try:
             began = time.monotonic()
             reply = await self._cluster.request(self.position.added_to(self._said), timeout=PATIENCE_S)
@@ -185,7 +185,7 @@ class Beats:
             return str(error)
         if not isinstance(reply, BeatTaken):
             return f"the server answered a heartbeat with {type(reply).__name__}"
-        self.interval = min(max(reply.interval_ms / 1000, LEAST_S), MOST_S)
+        self.interval = min(max(reply.interval_ms / 1000, MIN_S), MAX_S)
         self._denied = self._refused = False
         self.taken_at = time.monotonic()
         self._on_taken(self.taken_at)

@@ -31,7 +31,7 @@ from coordd_agent.settings import AgentSettings
 log = logging.getLogger(__name__)
 
 _TWINS_S = 600.0
-_MOST_TWINS = 4
+_MAX_TWINS = 4
 SAME_ADDRESS = (
     "%s has the address %s too, so others reach only one of these hosts: "
     "set `address` in the agents' files to what each host alone has"
@@ -100,7 +100,7 @@ async def _twins(cluster: ClusterClient, node: LocalNode) -> list[str]:
     value = (await cluster.read(ListNodes(address=node.address))).value
     nodes = value.nodes if isinstance(value, Nodes) else ()
     same = [one.node for one in nodes if one.node_id not in ("", node.node_id) and one.address == node.address]
-    return [name for name in same[:_MOST_TWINS] if await _is_alive(cluster, name)]
+    return [name for name in same[:_MAX_TWINS] if await _is_alive(cluster, name)]
 
 
 async def _is_alive(cluster: ClusterClient, node: str) -> bool:

@@ -27,7 +27,7 @@ from coordd.messages.query import (
     ServiceInfo,
 )
 from coordd.services.check_kinds import NODE_CHECK
-from coordd_agent.catalog.anti_entropy import Syncer
+from coordd_agent.catalog.anti_entropy import AntiEntropy
 from coordd_agent.catalog.diff import LocalNode
 from coordd_agent.cluster.client import ClusterClient
 from coordd_agent.services.registry import Registry
@@ -146,7 +146,7 @@ def _selects(query: ListChecks, info: CheckInfo) -> bool:
 
 class LocalOverlay:
     def __init__(
-        self, registry: Registry, syncer: Syncer, cluster: ClusterClient, on_change: Callable[[], None]
+        self, registry: Registry, syncer: AntiEntropy, cluster: ClusterClient, on_change: Callable[[], None]
     ) -> None:
         """`on_change` is called when `apply` may return other results than before."""
         self._registry = registry
@@ -187,7 +187,7 @@ class LocalOverlay:
             self._on_change()
 
     def stall_changed(self) -> None:
-        """Follow `Syncer.is_stalled`."""
+        """Follow `AntiEntropy.is_stalled`."""
         if self._linger is not None:
             self._linger.cancel()
         loop = asyncio.get_running_loop()

@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 
-from coordd.backoff import Pause
+from coordd.backoff import Backoff
 from coordd.errors import CoorddError
 from coordd.messages.check import CheckSpec
 from coordd.messages.command import CheckStatus
@@ -44,14 +44,14 @@ async def follow_registry(
 async def follow_catalog(spec: CheckSpec, cluster: ClusterClient, report: Callable[[Outcome], None]) -> None:
     """Report the status of a target on another node, and each change of it, until cancelled. While
     no server can be reached, the last status stays."""
-    backoff = Pause(_RETRY_S, _MAX_RETRY_S)
+    backoff = Backoff(_RETRY_S, _MAX_RETRY_S)
     while True:
         with contextlib.suppress(CoorddError):
             async with contextlib.aclosing(cluster.subscribe(NodeCatalog(spec.alias_node))) as views:
                 async for view in views:
                     report(_in_catalog(spec, view.value))
                     backoff.reset()
-        await asyncio.sleep(backoff.spread())
+        await asyncio.sleep(backoff.next_with_jitter())
 
 
 def _checks_here(registry: Registry, service_id: str, without: str) -> Iterator[_Check]:

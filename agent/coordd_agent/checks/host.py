@@ -6,8 +6,8 @@ from pathlib import Path
 import psutil
 
 from coordd.messages.check import CheckSpec
+from coordd.processes.cgroup import cpus
 from coordd.processes.cgroup import memory as memory_usage
-from coordd.processes.cgroup import processors
 from coordd.processes.file_access import exists
 from coordd.services.check_kinds import limits_of, split_port
 from coordd_agent.checks.network import Network
@@ -36,7 +36,7 @@ async def disk(spec: CheckSpec, network: Network) -> Outcome:
 
 async def load(spec: CheckSpec, network: Network) -> Outcome:
     """Judge the five-minute load average for each processor."""
-    average, available = psutil.getloadavg()[1], processors()
+    average, available = psutil.getloadavg()[1], cpus()
     return judge(spec, 100 * average / available, f"load: {average:.2f} on {available:g} processors")
 
 

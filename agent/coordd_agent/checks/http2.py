@@ -25,7 +25,7 @@ STATUSES = ("UNKNOWN", "SERVING", "NOT_SERVING", "SERVICE_UNKNOWN")
 _CODES = {"5": "NotFound", "7": "PermissionDenied", "12": "Unimplemented", "14": "Unavailable", "16": "Unauthenticated"}
 _ALPN = "h2"
 _HEADER_BYTES = 9
-_MOST_BYTES = 16_384
+_MAX_BYTES = 16_384
 """Largest frame that the server may send, without its header."""
 _GOAWAY = 7
 
@@ -153,6 +153,6 @@ def _size_of_first(data: bytes) -> int:
     if len(data) < _HEADER_BYTES:
         return _HEADER_BYTES
     length = int.from_bytes(data[:3])
-    if length > _MOST_BYTES:
+    if length > _MAX_BYTES:
         raise ConnectionError(f"the server sent a frame of {length} bytes: it speaks no HTTP/2, or ignores our limit")
     return _HEADER_BYTES + length

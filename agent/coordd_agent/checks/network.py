@@ -44,8 +44,8 @@ class Threads:
     A call that hangs delays only those who wait for the same call. The threads are daemon
     threads, so the agent can stop without waiting for them."""
 
-    def __init__(self, most: int) -> None:
-        self._most = most
+    def __init__(self, maximum: int) -> None:
+        self._maximum = maximum
         self._running: dict[Hashable, asyncio.Future[Callable[[], Any]]] = {}
 
     async def call(self, function: Callable[..., T], *arguments: Any) -> T:
@@ -54,8 +54,8 @@ class Threads:
         key = (function, arguments)
         running = self._running.get(key)
         if running is None:
-            if len(self._running) >= self._most:
-                raise OSError(f"{self._most} other look-ups on this host have not ended yet")
+            if len(self._running) >= self._maximum:
+                raise OSError(f"{self._maximum} other look-ups on this host have not ended yet")
             running = self._running[key] = asyncio.get_running_loop().create_future()
             threading.Thread(target=self._work, args=(running, key), daemon=True).start()
         result: T = (await asyncio.shield(running))()

@@ -20,7 +20,7 @@ from functools import partial
 
 import msgspec
 
-from coordd.backoff import Pause
+from coordd.backoff import Backoff
 from coordd.errors import DeniedError
 from coordd.messages.client import ServerInfo, View
 from coordd.messages.query import Coordinates, ListCoordinates, QueryResult
@@ -200,7 +200,7 @@ class Cache:
         return entry
 
     async def _follow(self, entry: _Entry) -> None:
-        backoff = Pause(RETRY_S, MAX_RETRY_S)
+        backoff = Backoff(RETRY_S, MAX_RETRY_S)
         while True:
             try:
                 async with contextlib.aclosing(self._subscribed(entry.query, self.token)) as views:
@@ -219,7 +219,7 @@ class Cache:
                         return
                 entry.settled.set()
             is_list_of_places = isinstance(entry.value, Coordinates)
-            await asyncio.sleep(PLACES_S if is_list_of_places else backoff.spread())
+            await asyncio.sleep(PLACES_S if is_list_of_places else backoff.next_with_jitter())
 
     def _take(self, entry: _Entry, view: View) -> None:
         if self._held:

@@ -5,7 +5,7 @@ import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from typing import Protocol, TypeVar
 
-from coordd.client import Ask
+from coordd.client import ClientRequest
 from coordd.errors import CoorddError, InvalidError
 from coordd.messages import levels
 from coordd.messages.client import Body, ReadResult, ReplyBody, View
@@ -42,7 +42,7 @@ class ClusterClient(Protocol):
 
     async def request(self, body: Body, *, timeout: float | None = None) -> ReplyBody: ...  # noqa: ASYNC109
 
-    async def ask(self, ask: Ask[T]) -> T: ...
+    async def ask(self, ask: ClientRequest[T]) -> T: ...
 
     def post(
         self, body: Body, then: Callable[[ReplyBody | CoorddError], None], *, token: str, timeout: float

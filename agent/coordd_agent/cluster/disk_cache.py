@@ -43,7 +43,7 @@ from coordd_agent.services.store import read_small, write_durably
 log = logging.getLogger(__name__)
 
 FILE = "last-known.json"
-MOST_BYTES = 4 * 1024 * 1024
+MAX_BYTES = 4 * 1024 * 1024
 PAUSE_S = 120.0
 """Pause between two writes. Views change often, and those of an earlier moment do as well."""
 
@@ -83,7 +83,7 @@ class Claimant(Protocol):
 class LastKnown:
     def __init__(
         self,
-        folder: Path,
+        directory: Path,
         cache: Cache,
         authorizers: Authorizers,
         tokens: Callable[[], tuple[str, set[str]]],
@@ -91,7 +91,7 @@ class LastKnown:
         claimant: Claimant,
     ) -> None:
         """`tokens` returns the token of DNS, and all of the agent's own tokens."""
-        self._path = folder / FILE
+        self._path = directory / FILE
         self._cache = cache
         self._authorizers = authorizers
         self._tokens = tokens
@@ -164,7 +164,7 @@ def _limited(views: Iterable[tuple[AnyQuery, QueryResult]]) -> Iterator[bytes]:
             continue
         one = msgspec.json.encode(_View(query, _for_dns(value)))
         size += len(one)
-        if size > MOST_BYTES:
+        if size > MAX_BYTES:
             return
         yield one
 

@@ -37,7 +37,7 @@ def error_reply(error: CoorddError) -> Error:
 
 def without_way_back(budget_s: float) -> float:
     """Return how long a program's request may take, so that it still hears why there is no answer."""
-    return time_to_work(budget_s, most=0.25)
+    return time_to_work(budget_s, maximum=0.25)
 
 
 class _Relayed:

@@ -1,6 +1,6 @@
 """Another datacenter, as the parts of the agent see it.
 
-`Distant` has the methods of `ClusterClient`, and sends each request to this agent's own servers, which
+`Remote` has the methods of `ClusterClient`, and sends each request to this agent's own servers, which
 pass it on (`messages/datacenter.py`). So the shared reads, subscriptions and caches of the agent
 work for other datacenters as they do for its own. The other datacenter judges the caller's token,
 which must be one of its own.
@@ -14,7 +14,7 @@ from typing import TypeAlias, TypeVar
 
 import msgspec
 
-from coordd.client import Ask, request_types
+from coordd.client import ClientRequest, request_types
 from coordd.errors import CoorddError, NoPathError, TimedOutError
 from coordd.messages import codec
 from coordd.messages.client import Body, Read, ReadResult, ReplyBody, Servers, ServersRequest, View
@@ -26,7 +26,7 @@ from coordd_agent.cluster.client import ClusterClient
 T = TypeVar("T")
 
 
-class DistantQuery(msgspec.Struct, frozen=True):
+class RemoteQuery(msgspec.Struct, frozen=True):
     datacenter: str
     query: Query
 
@@ -46,7 +46,7 @@ class NoPath(msgspec.Struct, frozen=True):
 
 
 NO_PATH = NoPath()
-AnyQuery: TypeAlias = Query | DistantQuery | JoinedNames | JoinedServers
+AnyQuery: TypeAlias = Query | RemoteQuery | JoinedNames | JoinedServers
 
 NAMES_S = 15.0
 """How often the names and servers of joined datacenters are asked for, while somebody uses them."""
@@ -58,7 +58,7 @@ WAIT_S = 30.0
 """How long a subscription's read waits for a change. Each answer shows that the line works."""
 
 
-class Distant:
+class Remote:
     """A `ClusterClient` at the other end of the line.
 
     DNS and failover have no token of the other side. With `by_own_token` they show one of this
@@ -76,7 +76,7 @@ class Distant:
     def connected(self) -> frozenset[str]:
         return self._cluster.connected
 
-    async def ask(self, ask: Ask[T]) -> T:
+    async def ask(self, ask: ClientRequest[T]) -> T:
         service = prepared = ""
         if self._by_own_token:
             match ask.body:
@@ -85,7 +85,7 @@ class Distant:
                     ask = replace(ask, body=msgspec.structs.replace(body, query=query))
                 case _:
                     ask = replace(ask, token="")
-        return await self._cluster.ask(request_types.elsewhere(self.datacenter, ask, service, prepared))
+        return await self._cluster.ask(request_types.remote(self.datacenter, ask, service, prepared))
 
     async def write(
         self,
@@ -124,13 +124,13 @@ def follow(cluster: ClusterClient, query: AnyQuery, token: str | None) -> AsyncG
     if isinstance(query, JoinedNames):
         return _names(cluster)
     if isinstance(query, JoinedServers):
-        return _servers(Distant(cluster, query.datacenter))
-    if isinstance(query, DistantQuery):
-        return _lasting(Distant(cluster, query.datacenter, by_own_token=True), query.query, token)
+        return _servers(Remote(cluster, query.datacenter))
+    if isinstance(query, RemoteQuery):
+        return _lasting(Remote(cluster, query.datacenter, by_own_token=True), query.query, token)
     return cluster.subscribe(query, token=token)
 
 
-async def _lasting(there: Distant, query: Query, token: str | None) -> AsyncGenerator[View]:
+async def _lasting(there: Remote, query: Query, token: str | None) -> AsyncGenerator[View]:
     """Subscribe there, and keep trying while the line is down. What was known before stays valid.
     If nothing was, the result is `NO_PATH`."""
     is_known = False
@@ -162,7 +162,7 @@ async def _names(cluster: ClusterClient) -> AsyncGenerator[View]:
         await asyncio.sleep(NAMES_S)
 
 
-async def _servers(there: Distant) -> AsyncGenerator[View]:
+async def _servers(there: Remote) -> AsyncGenerator[View]:
     while True:
         reply = await there.ask(request_types.relay(ServersRequest(), "", _SERVERS_LIMIT_S))
         yield View(0, 1, 0, request_types.expect(reply, Servers).servers)  # type: ignore[arg-type]  # as above

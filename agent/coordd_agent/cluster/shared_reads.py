@@ -19,7 +19,7 @@ from coordd.errors import ConflictError, CoorddError, InvalidError
 from coordd.messages.client import Consistency, Read, ReadResult, ReplyBody
 from coordd.messages.query import Query
 from coordd_agent.cluster.client import ClusterClient
-from coordd_agent.future import Later
+from coordd_agent.future import Future
 from coordd_agent.internal_errors import answerable
 
 PATIENCE_S = 0.001
@@ -32,7 +32,7 @@ MAX_WOKEN = 256
 """How many reads are sent at once for callers that a change has woken, which can be thousands.
 Servers answer the requests of a connection in order, so all others would have to wait behind them."""
 
-_LEAST_S = 0.001
+_MIN_S = 0.001
 
 
 class _Key(NamedTuple):
@@ -50,7 +50,7 @@ class _SharedRead:
     def __init__(self, key: _Key, budget_s: float, woken: bool) -> None:
         self.key, self.budget_s, self.woken = key, budget_s, woken
         self.begun = time.monotonic()
-        self.answer: Later[ReadResult | CoorddError] = Later()
+        self.answer: Future[ReadResult | CoorddError] = Future()
         self.pages = Pages(key.query) if getattr(key.query, "after", None) is None else None
         """None if the caller asks for the pages one by one."""
 
@@ -72,7 +72,7 @@ class SharedReads:
     def __len__(self) -> int:
         return len(self._next) + self._all
 
-    def join(self, body: Read, token: str, budget_s: float, *, woken: bool = False) -> Later[ReadResult | CoorddError]:
+    def join(self, body: Read, token: str, budget_s: float, *, woken: bool = False) -> Future[ReadResult | CoorddError]:
         """Return the next read of this kind. `woken` says that the caller has waited for a change."""
         key = _Key(body.query, token, body.consistency, body.max_stale_ms)
         read = self._next.get(key)
@@ -142,7 +142,7 @@ class SharedReads:
             del self._sent[read.key]
         if read.woken and self._turns:
             following = self._turns.popleft()
-            following.budget_s = max(_LEAST_S, following.budget_s - (time.monotonic() - following.begun))
+            following.budget_s = max(_MIN_S, following.budget_s - (time.monotonic() - following.begun))
             self._send_soon(following)
         else:
             self._woken -= read.woken

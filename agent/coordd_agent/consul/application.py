@@ -35,7 +35,7 @@ from coordd_agent.consul.errors import HttpError, from_request_error
 from coordd_agent.consul.parameters import parse_query, read_options
 from coordd_agent.consul.routes import Route, Routes, answer_to_absent
 from coordd_agent.consul.services.plans import Plan, Plans
-from coordd_agent.future import Later
+from coordd_agent.future import Future
 from coordd_agent.httpserver import reply
 from coordd_agent.httpserver.cross_origin import Browsers
 from coordd_agent.httpserver.paths import clean, decode, is_unclean
@@ -163,7 +163,7 @@ class Application:
         endpoint = route.methods.get(incoming.method)
         if endpoint is not None:
             run = partial(self._run, endpoint, route.arguments(endpoint), path, parameters, incoming, moved)
-            there = self._elsewhere(endpoint, parameters)
+            there = self._remote(endpoint, parameters)
             return self._run_there(there, endpoint, run) if there else run()
         if incoming.method == "OPTIONS":
             return self._shared(reply.of_answer(route.options or Answer(), {"Allow": route.allow}))
@@ -231,10 +231,10 @@ class Application:
         except Exception as error:
             return self._shared(_fault(endpoint, error))
 
-    def _elsewhere(self, endpoint: Endpoint, parameters: Mapping[str, list[str]]) -> str:
+    def _remote(self, endpoint: Endpoint, parameters: Mapping[str, list[str]]) -> str:
         """Return the other datacenter for which a request is meant, or ""."""
         named = parameters.get("datacenter") or parameters.get("dc")
-        if not named or named[0] == self._agent.datacenter or not endpoint.goes_elsewhere:
+        if not named or named[0] == self._agent.datacenter or not endpoint.goes_remote:
             return ""
         return named[0]
 
@@ -269,9 +269,9 @@ class Application:
         except Exception as error:
             return self._shared(_fault(endpoint, error))
 
-    def _write(self, endpoint: Endpoint, outcome: Write, request: Request) -> Later[Reply]:
+    def _write(self, endpoint: Endpoint, outcome: Write, request: Request) -> Future[Reply]:
         """Send the command, and return its reply. Raises: CoorddError if the command can't be sent."""
-        later: Later[Reply] = Later()
+        later: Future[Reply] = Future()
 
         def answered(done: ReplyBody | CoorddError) -> None:
             try:
@@ -388,7 +388,7 @@ def _shown_or_fault(
 
 async def _run_if_allowed(endpoint: Endpoint, request: Request) -> Outcome:
     """Raises: DeniedError if the token lacks the right that `Endpoint.access` names."""
-    endpoint.access.demand(await request.cluster.authorizer(), request)
+    endpoint.access.require(await request.cluster.authorizer(), request)
     return await _outcome(endpoint, request)
 
 

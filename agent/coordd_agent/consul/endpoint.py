@@ -175,10 +175,10 @@ class Access(msgspec.Struct, frozen=True):
     named: str = ""
     """The variable part of the path that names the thing, or "" for this agent's node."""
 
-    def demand(self, authorizer: Authorizer, request: Request) -> None:
+    def require(self, authorizer: Authorizer, request: Request) -> None:
         """Raises: DeniedError if the caller lacks the right."""
         name = request.arguments[self.named] if self.named else request.agent.node
-        authorizer.demand(self.resource, name, self.verb)
+        authorizer.require(self.resource, name, self.verb)
 
     @property
     def complete(self) -> bool:
@@ -231,7 +231,7 @@ class Endpoint(msgspec.Struct, frozen=True):
         return self.method == "GET" and self.access.by == "cluster" if self.general is None else self.general
 
     @property
-    def goes_elsewhere(self) -> bool:
+    def goes_remote(self) -> bool:
         """Return whether another datacenter answers a request that names one. What this agent alone
         judges is answered here, as with Consul."""
         of_cluster = self.access.by == "cluster" if self.general is None else self.general

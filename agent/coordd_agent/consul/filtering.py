@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, ParamSpec, TypeVar, Union, get_args, get_ori
 
 from coordd.errors import InvalidError
 from coordd.expressions.filters import MAX_LENGTH, compile_expression, load_parser
-from coordd.expressions.schema import Flag, Items, Map, Number, Shape, Text, Texts
+from coordd.expressions.schema import Flag, Items, Map, Number, Shape, Strings, Text
 from coordd_agent.consul import schemas
 from coordd_agent.consul.endpoint import Json, Request
 from coordd_agent.consul.errors import HttpError
@@ -24,7 +24,7 @@ T = TypeVar("T")
 _CACHED = 512
 _SHORT = 256
 """Longest expression, in characters, that the event loop applies itself."""
-MOST_SECONDS = 1.0
+MAX_SECONDS = 1.0
 """Processor time for one document."""
 
 
@@ -83,7 +83,7 @@ def _compile(kind: str, expression: str) -> Callable[[Json], Json]:
         return keep_items(document)
 
     def keep_items(items: Json) -> Json:
-        end = time.thread_time() + MOST_SECONDS
+        end = time.thread_time() + MAX_SECONDS
 
         def fits(item: Json) -> bool:
             if time.thread_time() > end:
@@ -108,7 +108,7 @@ class Kind(NamedTuple):
 
 
 _NOT_ASKED = frozenset(("CreateIndex", "ModifyIndex", "ExposedPort"))
-_LEAVES: Mapping[Any, Shape] = {str: Text, int: Number, bool: Flag, Sequence[str]: Texts}
+_LEAVES: Mapping[Any, Shape] = {str: Text, int: Number, bool: Flag, Sequence[str]: Strings}
 
 
 def _fields(document: Any) -> dict[str, Shape]:

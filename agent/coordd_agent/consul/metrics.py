@@ -29,13 +29,13 @@ COUNTERS = frozenset(
     f"dns_{name}"
     for name in ("queries", "packed_hits", "built", "nxdomain", "servfail", "dropped", "passed_on", "failed")
 ) | {"refusals"}
-MOST_SERVICES = 10_000
+MAX_SERVICES = 10_000
 STREAM_S = 10.0
 """Time between two summaries in a stream, as in Consul."""
 SERVER_S = 1.0
 """Time for a server to answer. Prometheus gives up after 10 s, and would have no figures of any."""
 
-Figures = Mapping[str, str | int | float | bool]
+Metrics = Mapping[str, str | int | float | bool]
 
 
 _ALSO = {"oldest_entry_age_s": ("oldest_entry_age_seconds", 1), "tick_late_ms_max": ("tick_late_max_seconds", 1000)}
@@ -57,22 +57,22 @@ def _gauges(name: str, value: int | float | bool) -> Iterator[tuple[str, float]]
         yield other, value / divisor
 
 
-def _limit_refusals(prefix: str, figures: Figures) -> CounterMetricFamily | None:
+def _limit_refusals(prefix: str, metrics: Metrics) -> CounterMetricFamily | None:
     """Return an agent's refusals as one counter with the label `limit`, or None if there were none."""
     family = CounterMetricFamily(f"{prefix}_limit_refusals", "Requests refused at each limit", labels=["limit"])
-    for name, value in figures.items():
+    for name, value in metrics.items():
         if name.startswith("limit_refusals."):
             family.add_metric([name.removeprefix("limit_refusals.")], float(value))
     return family if family.samples else None
 
 
-def exposition(prefix: str, sources: Mapping[str, Figures], label: str = "") -> bytes:
+def exposition(prefix: str, sources: Mapping[str, Metrics], label: str = "") -> bytes:
     """Return figures in Prometheus' text format. `sources` has them by the value of `label`."""
     labels = [label] if label else []
     found: dict[str, GaugeMetricFamily | CounterMetricFamily] = {}
-    for source, figures in sources.items():
+    for source, metrics in sources.items():
         own = [source] if label else []
-        for given, value in figures.items():
+        for given, value in metrics.items():
             if isinstance(value, str) or "." in given:  # one for each cached view would be too many
                 continue
             kind = CounterMetricFamily if given in COUNTERS else GaugeMetricFamily
@@ -81,15 +81,15 @@ def exposition(prefix: str, sources: Mapping[str, Figures], label: str = "") -> 
                 if family is None:
                     family = found[name] = kind(f"{prefix}_{name}", f"See {given} of coordctl info", labels=labels)
                 family.add_metric(own, number)
-        if refusals := _limit_refusals(prefix, figures):
+        if refusals := _limit_refusals(prefix, metrics):
             found[refusals.name] = refusals
-        texts = {
+        strings = {
             name: value
-            for name, value in figures.items()
+            for name, value in metrics.items()
             if isinstance(value, str) and "." not in name and name not in _NO_LABELS
         }
         info = found.setdefault("info", GaugeMetricFamily(f"{prefix}_info", "What figures can't say"))
-        info.add_sample(f"{prefix}_info", {**dict(zip(labels, own, strict=True)), **texts}, 1.0)
+        info.add_sample(f"{prefix}_info", {**dict(zip(labels, own, strict=True)), **strings}, 1.0)
 
     class _Found:
         def collect(self) -> Iterable[Metric]:
@@ -105,7 +105,7 @@ def _text(content: bytes) -> Answer:
 
 
 def _metrics(request: Request) -> Answer:
-    return _text(exposition("coordd_agent", {"": request.agent.figures()}))
+    return _text(exposition("coordd_agent", {"": request.agent.metrics()}))
 
 
 def _scrapes(accept: str) -> bool:
@@ -121,14 +121,14 @@ def _agent_metrics(request: Request) -> Answer:
     """Return the metrics as Consul's JSON, or in Prometheus' format if the request asks for that."""
     if request.first("format") == "prometheus" or _scrapes(request.headers.get("accept", "")):
         return _metrics(request)
-    return Answer(_summary(request.agent.figures()))
+    return Answer(_summary(request.agent.metrics()))
 
 
-def _summary(all_figures: Figures) -> Json:
-    figures = [(name, value) for name, value in all_figures.items() if not isinstance(value, str)]
+def _summary(all_metrics: Metrics) -> Json:
+    metrics = [(name, value) for name, value in all_metrics.items() if not isinstance(value, str)]
     gauges: list[Json] = []
     counters: list[Json] = []
-    for name, value in figures:
+    for name, value in metrics:
         if name in COUNTERS or name.startswith("limit_refusals."):
             counters.append({"Name": f"coordd.agent.{name}", "Count": value, "Sum": value, "Labels": {}})
         else:
@@ -142,7 +142,7 @@ def _stream(request: Request) -> Answer:
 
     async def summaries() -> AsyncGenerator[bytes]:
         while True:
-            yield msgspec.json.encode(_summary(request.agent.figures())) + b"\n"
+            yield msgspec.json.encode(_summary(request.agent.metrics())) + b"\n"
             await asyncio.sleep(STREAM_S)
 
     return Answer(while_allowed(request, summaries()))
@@ -151,13 +151,13 @@ def _stream(request: Request) -> Answer:
 async def _servers(request: Request) -> Answer:
     """Return the metrics of all servers, which have no HTTP port."""
     names = [server_name(one.id) for one in request.agent.servers]
-    return _text(exposition("coordd", dict(zip(names, await figures_of_servers(request), strict=True)), label="name"))
+    return _text(exposition("coordd", dict(zip(names, await metrics_of_servers(request), strict=True)), label="name"))
 
 
-async def figures_of_servers(request: Request) -> list[Figures]:
+async def metrics_of_servers(request: Request) -> list[Metrics]:
     """Return the figures of each server. If one does not answer in time, its only figure is `up`."""
 
-    async def ask(address: str) -> Figures:
+    async def ask(address: str) -> Metrics:
         try:
             async with asyncio.timeout(SERVER_S):
                 info = await request.cluster.ask(InfoRequest(), Info, server=address)
@@ -191,8 +191,8 @@ async def _targets(request: Request) -> Answer:
 
 async def _all_services(request: Request) -> list[str]:
     names = [name for name, _ in (await request.cluster.find(ListServices(), ServiceNames)).services]
-    if len(names) > MOST_SERVICES:
-        raise HttpError(400, f"there are more than {MOST_SERVICES} services: name some with ?service=")
+    if len(names) > MAX_SERVICES:
+        raise HttpError(400, f"there are more than {MAX_SERVICES} services: name some with ?service=")
     return names
 
 

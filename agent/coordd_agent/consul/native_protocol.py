@@ -17,7 +17,7 @@ from coordd.messages.client import (
 )
 from coordd.messages.codec import MAX_COMMAND_BYTES, encode_reply
 from coordd.messages.local import LocalRequest, RegisterService, TraceQuestion, decode_local_request
-from coordd.messages.value_count import MOST_VALUES, has_too_many_values
+from coordd.messages.value_count import MAX_VALUES, has_too_many_values
 from coordd_agent.cluster.relay import error_reply
 from coordd_agent.consul.endpoint import Answer, Endpoint, Request
 from coordd_agent.consul.errors import HttpError
@@ -31,7 +31,7 @@ _BOUND = (Subscribe, Credit, Unsubscribe, Keepalive, AgentBeat)
 
 async def _request(request: Request) -> Answer:
     if has_too_many_values(request.body):
-        raise HttpError(400, f"more than {MOST_VALUES} values in one request")
+        raise HttpError(400, f"more than {MAX_VALUES} values in one request")
     try:
         asked = decode_local_request(request.body)
     except TransportError as error:
@@ -50,12 +50,12 @@ async def _reply(request: Request, asked: LocalRequest) -> ReplyBody:
     request.cluster.allow(min(max(0, asked.budget_ms) / 1000, LONGEST_S))
     # The agent's socket does not ask for this right: only the agent's own user can open it, who may read all this.
     if isinstance(asked.body, InfoRequest | TraceQuestion):
-        READ.demand(await request.cluster.authorizer(), request)
+        READ.require(await request.cluster.authorizer(), request)
     if isinstance(asked.body, RegisterService):
         await request.cluster.authorizer()  # first, so that only valid tokens learn about settings
-        request.agent.local.demand_for_http(asked.body.checks)
+        request.agent.local.require_for_http(asked.body.checks)
     if isinstance(asked.body, InfoRequest):
-        return Info(cast(dict[str, str | int | float | bool], dict(request.agent.figures())))
+        return Info(cast(dict[str, str | int | float | bool], dict(request.agent.metrics())))
     return await request.cluster.request(asked.body)
 
 

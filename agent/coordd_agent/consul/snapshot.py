@@ -10,7 +10,7 @@ from typing import IO, Any, TypeVar
 from coordd.backups.archive_file import ArchiveWriter, read
 from coordd.client._async.run import follow_async
 from coordd.client.archives import restore, save
-from coordd.client.request_types import Ask
+from coordd.client.request_types import ClientRequest
 from coordd.client.steps import Steps
 from coordd.errors import InvalidError, NotFoundError
 from coordd.messages.archive import ArchiveInfo
@@ -66,7 +66,7 @@ async def _restore(request: Request) -> Answer:
             archive = await asyncio.to_thread(read, io.BytesIO(request.body), spool)
             if archive.meta.group_of:
                 raise InvalidError(f"this has only the keys of the group {archive.meta.cluster}")
-            await _follow(request, restore(archive.meta.info, archive.portions()))
+            await _follow(request, restore(archive.meta.info, archive.chunks()))
         except InvalidError as error:
             raise HttpError(500, error.text) from error
     return Answer(content_type="")
@@ -75,7 +75,7 @@ async def _restore(request: Request) -> Answer:
 async def _follow(request: Request, steps: Steps[T]) -> T:
     """Carry out the steps, and return their result. Each step has 30 s, however many there are."""
 
-    async def ask(one: Ask[Any]) -> Any:
+    async def ask(one: ClientRequest[Any]) -> Any:
         request.cluster.allow(_STEP_S)
         return one.result(await request.cluster.request(one.body))
 

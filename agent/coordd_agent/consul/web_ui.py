@@ -17,7 +17,7 @@ _FILES = {
 }
 _START = "index.html"
 _MADE: dict[str, Callable[[AboutAgent], Json]] = {
-    "notices.json": lambda agent: _notices(agent.figures()),
+    "notices.json": lambda agent: _notices(agent.metrics()),
     "settings.json": lambda agent: {"Datacenter": agent.datacenter, "DashboardURL": agent.dashboard_url},
 }
 """Documents for every visitor, with or without a token."""
@@ -44,9 +44,9 @@ def _file(request: Request) -> Answer:
     return Answer(content, content_type=content_type, headers=_HEADERS)
 
 
-def _notices(figures: Mapping[str, str | int | float | bool]) -> list[str]:
+def _notices(metrics: Mapping[str, str | int | float | bool]) -> list[str]:
     """Return warnings. The only one is about the certificate, which everybody can see anyway."""
-    left_ms = figures.get("certificate_expires_ms")
+    left_ms = metrics.get("certificate_expires_ms")
     notice = warning(float(left_ms) / 1000, now=0.0) if left_ms is not None else ""
     return [notice] if notice else []
 

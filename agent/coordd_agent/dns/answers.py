@@ -274,10 +274,10 @@ class Resolution:
         query = found[0].query
         chosen = [one for one, reason in judged if not reason]
         if not chosen and (query.datacenters or query.nearest_datacenters):
-            elsewhere = self._fail_over(found[0], lookup.datacenter)
-            if elsewhere is None:
+            remote = self._fail_over(found[0], lookup.datacenter)
+            if remote is None:
                 return None
-            chosen = elsewhere
+            chosen = remote
         instances = self._in_order(chosen)
         if instances and query.near and (node := self._near(query.near)):
             instances = nearest_first(instances, self.views.places(), node)

@@ -76,7 +76,9 @@ class Resolver:
         overlay: Overlay | None = None,
     ) -> None:
         self.counters = Counters()
-        self.packed = {each: PackedAnswers(settings.packed_entries, settings.packed_bytes) for each in Transport}
+        self.packed = {
+            each: PackedAnswers(settings.packet_cache_entries, settings.packet_cache_bytes) for each in Transport
+        }
         self._source = source
         self._overlay = overlay
         self.settings = settings

@@ -19,7 +19,7 @@ class JudgedInstance(NamedTuple):
 def select(instances: Sequence[Instance], tag: str, settings: DnsSettings) -> list[JudgedInstance]:
     tags = _wanted_tags(instances, tag, settings)
     verdicts = [JudgedInstance(one, _tag_fault(one, tags) or _health_fault(one, settings)) for one in instances]
-    if settings.least_answered_percent:
+    if settings.min_answered_percent:
         return _with_floor(verdicts, tags, settings)
     return verdicts
 
@@ -64,13 +64,13 @@ def _health_fault(one: Instance, settings: DnsSettings) -> str:
 
 
 def _with_floor(verdicts: list[JudgedInstance], tags: tuple[str, ...], settings: DnsSettings) -> list[JudgedInstance]:
-    """Ignore all checks if they leave less than `least_answered_percent`: so many failures are more
+    """Ignore all checks if they leave less than `min_answered_percent`: so many failures are more
     likely a fault of the checks. Instances in maintenance still stay out."""
 
     def counts(one: Instance) -> bool:
         return not one.maintenance and not _tag_fault(one, tags)
 
     answered = sum(not reason for _, reason in verdicts)
-    if answered * 100 >= settings.least_answered_percent * sum(counts(one) for one, _ in verdicts):
+    if answered * 100 >= settings.min_answered_percent * sum(counts(one) for one, _ in verdicts):
         return verdicts
     return [JudgedInstance(one, "" if counts(one) else reason) for one, reason in verdicts]

@@ -21,7 +21,7 @@ def trace(
 ) -> DnsTrace:
     """Explain `answer`, which was made from these `views`, before anything is left out to fit a packet."""
     message = pack(question, answer, settings, Transport.LOOPBACK)
-    most = udp_size(question, settings, Transport.LOOPBACK)
+    maximum = udp_size(question, settings, Transport.LOOPBACK)
     limit = MAX_TCP_SRV_ANSWERS if question.qtype == SRV else settings.a_record_limit
     kept = int.from_bytes(message[4:6], "big")
     query, verdicts = _verdicts(
@@ -29,7 +29,7 @@ def trace(
     )
     instances = []
     for one, reason in verdicts:
-        found = reason or _not_in_packet(one, answer.records, kept, most, limit)
+        found = reason or _not_in_packet(one, answer.records, kept, maximum, limit)
         address = one.address or one.node.address
         instances.append(InstanceTrace(one.id, one.node.name, address, one.port, one.status, not found, found))
     age = ages.get(query) if query is not None else None
@@ -37,7 +37,7 @@ def trace(
         service=query.service if query is not None else "",
         rcode=RCODES[answer.rcode],
         size=len(message) + 2,
-        most=most,
+        most=maximum,
         age_ms=-1 if age is None else int(age * 1000),
         instances=tuple(instances),
     )
@@ -55,12 +55,14 @@ def _verdicts(
     return instances_query(found[0]), views.judged(found[0], lookup.datacenter) or ()
 
 
-def _not_in_packet(one: Instance, records: list[Record], kept: int, most: int, limit: int) -> str:
+def _not_in_packet(one: Instance, records: list[Record], kept: int, maximum: int, limit: int) -> str:
     """Return why a usable instance is not among the first `kept` records, or "" if it is."""
     mine = next((number for number, record in enumerate(records) if record.instance == one), None)
     if mine is not None:
         return (
-            "" if mine < kept else f"{kept} of {len(records)} records fit into {most} bytes; they are drawn each time"
+            ""
+            if mine < kept
+            else f"{kept} of {len(records)} records fit into {maximum} bytes; they are drawn each time"
         )
     address = one.address or one.node.address
     others = (record.instance for record in records if record.instance is not None)

@@ -36,7 +36,7 @@ from coordd.services.server_instances import SERVERS, server_entry
 from coordd.types import server_name
 from coordd_agent.cluster.cache import Cache
 from coordd_agent.cluster.prepared_queries import instances_query
-from coordd_agent.cluster.remote import AnyQuery, DistantQuery, JoinedNames, JoinedServers
+from coordd_agent.cluster.remote import AnyQuery, JoinedNames, JoinedServers, RemoteQuery
 from coordd_agent.dns.records import AAAA, A, Name, ResourceRecord
 
 _T = TypeVar("_T")
@@ -225,7 +225,7 @@ class Views:
         return known or ()
 
     def _there(self, query: Query) -> AnyQuery:
-        return DistantQuery(self.datacenter, query) if self.datacenter else query
+        return RemoteQuery(self.datacenter, query) if self.datacenter else query
 
     def _look(self, query: AnyQuery) -> QueryResult | None:
         self.used.add(query)

@@ -35,13 +35,13 @@ READING = frozenset(
 _TOLD = frozenset(
     ("key", "range_end", "name", "user", "role", "lease", "ID", "TTL", "rev", "revision", "start_revision", "targetID")
 )
-_MOST_TOLD = 16
+_MAX_TOLD = 16
 
 
 def told(method: str, address: str, request: Message | None, error: EtcdError | None) -> dict[str, Any]:
     status = http_status(error) if error is not None else 200
     found: dict[str, Any] = {"source": address, "request": method, "status": status}
-    if about := " ".join(islice(_fields(request), _MOST_TOLD)) if request is not None else "":
+    if about := " ".join(islice(_fields(request), _MAX_TOLD)) if request is not None else "":
         found["about"] = about
     if error is None:
         return {**found, "outcome": "done"}

@@ -13,7 +13,7 @@ from coordd.client import request_types
 from coordd.errors import (
     CoorddError,
     DeniedError,
-    FutureError,
+    FutureRevisionError,
     NoLeaderError,
     NotLeaderError,
     OutcomeUnknownError,
@@ -199,7 +199,7 @@ class Caller:
         """The memory that the request uses for large answers. It is given back after the response."""
         self._is_admitted = False
 
-    async def demand_admission(self) -> None:
+    async def require_admission(self) -> None:
         """Count the request against the rate limit, once. Raises: EtcdError if there are too many."""
         if self._is_admitted:
             return
@@ -241,7 +241,7 @@ class Caller:
         return request_types.expect((await self.find(query, consistency)).value, kind)
 
     async def find(self, query: Query, consistency: Consistency = "default") -> ReadResult:
-        body = request_types.demand_readable(Read(query, consistency))
+        body = request_types.require_readable(Read(query, consistency))
         found = request_types.expect(await self.ask(body), ReadResult)
         self.cluster.accepted.add(self.token)
         return found
@@ -261,7 +261,7 @@ class Caller:
             outcome = await self.read(query, KvOutcome, "stale")
             if outcome.revision >= reported:
                 return self._seen(outcome)
-        except FutureError:
+        except FutureRevisionError:
             if isinstance(operation, ReadRange) and operation.revision > reported:
                 raise
         return await self.look(operation)

@@ -53,7 +53,7 @@ async def encode(chunk: Chunk, held: Held, quota: Places) -> AsyncGenerator[byte
         if remaining > MAX_RESPONSE_BYTES:
             record_refusal("response_bytes", f"response exceeds {MAX_RESPONSE_BYTES} bytes")
             raise EtcdError(EXHAUSTED, "coordd: response exceeds 2 GiB; use a limit or RangeStream")
-        if is_contiguous and quota.taken + len(piece) <= quota.most // _BUFFER_DIVISOR:
+        if is_contiguous and quota.taken + len(piece) <= quota.maximum // _BUFFER_DIVISOR:
             held.take(len(piece))
             buffered.append(piece)
             resume = chunk.read_next

@@ -13,7 +13,7 @@ ANSWER_S = 2.0
 """Time for the leader to answer."""
 KEPT_S = 1.0
 """How long an answer is valid."""
-MOST_UNANSWERED = 2
+MAX_UNANSWERED = 2
 """After so many questions in a row without an answer, the leader counts as lost."""
 
 
@@ -62,6 +62,6 @@ class Health:
 
     async def _watch(self) -> None:
         unanswered = 0
-        while unanswered < MOST_UNANSWERED:
+        while unanswered < MAX_UNANSWERED:
             unanswered = 0 if await self.answers() else unanswered + 1
             await asyncio.sleep(KEPT_S)

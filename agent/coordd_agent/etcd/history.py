@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Callable
 
-from coordd.backoff import Pause
+from coordd.backoff import Backoff
 from coordd.client.request_types import write_body, written
 from coordd.errors import CoorddError, DeniedError
 from coordd.messages.keyspace import SetHistory
@@ -20,10 +20,10 @@ async def enable_history(cluster: Backend, is_enrolling: Callable[[], bool]) -> 
     token is denied counts as ready: it can't check the history, and clients have their own tokens.
     """
     timer = asyncio.get_running_loop().call_later(REQUEST_S, cluster.prepared.set)
-    backoff = Pause(_MIN_RETRY_S, _MAX_RETRY_S)
+    backoff = Backoff(_MIN_RETRY_S, _MAX_RETRY_S)
     try:
         while is_enrolling() or not await _try_to_enable(cluster):  # noqa: ASYNC110  the cluster sends no notice
-            await asyncio.sleep(backoff.spread())
+            await asyncio.sleep(backoff.next_with_jitter())
     finally:
         timer.cancel()
 

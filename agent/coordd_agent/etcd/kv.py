@@ -15,7 +15,7 @@ from coordd.client.request_types import expect
 from coordd.errors import InvalidError
 from coordd.messages.key_bytes import ByteRange, byte_range
 from coordd.messages.keyspace import (
-    MOST_OPERATIONS,
+    MAX_OPERATIONS,
     READ_FROM_HISTORY,
     Attribute,
     Choice,
@@ -45,7 +45,7 @@ from coordd_agent.etcd.ranges import Cursor, Order, collect, open_range
 
 Operator: TypeAlias = Literal["=", "!=", ">", "<"]
 
-MOST_PARTS = 2048
+MAX_PARTS = 2048
 """Most operations, comparisons and inner transactions in a transaction. The cluster allows 1,024
 operations and comparisons, and does not count the inner transactions themselves."""
 DELETE_S = 30.0
@@ -135,7 +135,7 @@ async def _delete(caller: Caller, request: Message) -> Message | Chunk:
 
 
 async def _txn(caller: Caller, request: Message) -> Message:
-    _demand_few(request)
+    _require_few(request)
     choice = _choice(request)
     outcome = await (caller.look(choice) if _only_reads(choice) else caller.change(choice))
     return await _answer(caller, replace(outcome, result=await _whole_results(caller, request, choice, outcome)))
@@ -281,7 +281,7 @@ def _deleting(request: Message) -> DeleteRange:
     return DeleteRange(*range_of(request.key, request.range_end), request.prev_kv)
 
 
-def _demand_few(request: Message, left: int = MOST_PARTS) -> int:
+def _require_few(request: Message, left: int = MAX_PARTS) -> int:
     """Count the parts of a transaction before they are converted, which takes long. Returns how
     many of `left` remain. Raises: EtcdError."""
     left -= len(request.compare) + len(request.success) + len(request.failure)
@@ -289,12 +289,12 @@ def _demand_few(request: Message, left: int = MOST_PARTS) -> int:
         raise EtcdError(INVALID, "etcdserver: too many operations in txn request")
     for one in chain(request.success, request.failure):
         if one.HasField("request_txn"):
-            left = _demand_few(one.request_txn, left)
+            left = _require_few(one.request_txn, left)
     return left
 
 
 def _choice(request: Message) -> Choice:
-    if max(len(request.compare), len(request.success), len(request.failure)) > MOST_OPERATIONS:
+    if max(len(request.compare), len(request.success), len(request.failure)) > MAX_OPERATIONS:
         raise EtcdError(INVALID, "etcdserver: too many operations in txn request")
     return Choice(
         tuple(_compare(one) for one in request.compare),

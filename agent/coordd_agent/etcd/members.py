@@ -13,7 +13,7 @@ import msgspec
 from coordd.backups.archive_file import ArchiveWriter, fill_up
 from coordd.client._async.run import follow_async
 from coordd.client.archives import save
-from coordd.client.request_types import Ask, expect
+from coordd.client.request_types import ClientRequest, expect
 from coordd.errors import ConflictError, DeniedError, HistoryOffError
 from coordd.messages.archive import ArchiveInfo
 from coordd.messages.client import Info, InfoRequest, Ok, ServerInfo, TransferRequest
@@ -137,9 +137,9 @@ async def _defragment(caller: Caller, request: Message) -> Message:
 
 async def _hash(caller: Caller) -> tuple[Message, int, int]:
     """Return a header, the hash of the state, and the revision of the last compaction."""
-    figures = (await _info(caller)).figures
+    metrics = (await _info(caller)).figures
     history = await caller.read(GetHistory(), HistoryInfo)
-    digest = hashlib.sha256(str(figures["state_digest"]).encode()).digest()
+    digest = hashlib.sha256(str(metrics["state_digest"]).encode()).digest()
     return await caller.header(history.revision), int.from_bytes(digest[:4], "big"), history.compacted
 
 
@@ -187,7 +187,7 @@ _BLOCK, _SUM = 512, 32
 async def _snapshot(caller: Caller, requests: AsyncIterator[Message]) -> AsyncIterator[Message]:
     """Send the state as an archive for `coordctl backup restore`."""
 
-    async def ask(one: Ask[Any]) -> Any:
+    async def ask(one: ClientRequest[Any]) -> Any:
         caller.allow_more()
         return one.result(await caller.ask(one.body))
 

@@ -42,7 +42,7 @@ class Method(NamedTuple):
     async def answer(self, caller: Caller, request: Message) -> Message | Chunk:
         """Call a method that is no stream, and write it to the audit log. Raises: EtcdError."""
         try:
-            await caller.demand_admission()
+            await caller.require_admission()
             response: Message | Chunk = await self.run(caller, request)
         except Exception as error:
             raise await self.failure(caller, error, request) from error

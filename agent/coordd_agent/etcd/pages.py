@@ -22,7 +22,7 @@ from coordd_agent.etcd.keys import bytes_of, key_value
 from coordd_agent.etcd.protocol import value_of
 from coordd_agent.requests.dispatch import Requests
 
-KEPT_S, MOST_KEPT = 0.5, 16
+KEPT_S, MAX_KEPT = 0.5, 16
 """How long a page with events is kept for later watches, and how many pages are kept."""
 POLLS_PER_S, MAX_POLLS = 500, 64
 """The rate of all polls together, and how many may be in flight."""
@@ -114,7 +114,7 @@ class Pages:
         asks the same again, and must then wait at a server."""
         if page.cancelled():
             return
-        if page.exception() is None and page.result().events and self._kept < MOST_KEPT:
+        if page.exception() is None and page.result().events and self._kept < MAX_KEPT:
             self._kept += 1
             asyncio.get_running_loop().call_later(KEPT_S, self._let_go, key)
         else:

@@ -17,11 +17,11 @@ from collections.abc import Iterable
 from coordd.quotas import OF_HOST, Share
 from coordd_agent.limits import Quota
 
-MOST_AT_ONCE = 256
+MAX_AT_ONCE = 256
 _OF_USER = Share(1 / 16, "for this user")
 _COST = 1 << 14
 """The cost parameter of scrypt, which means some 50 ms and 16 MiB."""
-_MOST_PROVEN = 1024
+_MAX_PROVEN = 1024
 
 
 def derived(salt: str, user: str, password: str) -> str:
@@ -32,7 +32,7 @@ def derived(salt: str, user: str, password: str) -> str:
 class Passwords:
     def __init__(self) -> None:
         self._busy = False
-        self._places = Quota("passwords", MOST_AT_ONCE, "passwords at once")
+        self._places = Quota("passwords", MAX_AT_ONCE, "passwords at once")
         self._waiting: OrderedDict[str, OrderedDict[str, deque[asyncio.Future[None]]]] = OrderedDict()
         """Waiting requests by host and user, in the order of their turns."""
         self._key = secrets.token_bytes(32)
@@ -53,7 +53,7 @@ class Passwords:
     def prove(self, salt: str, user: str, password: str, secret: str) -> None:
         """Remember the secret of this password, after the cluster has accepted it."""
         self._proven[self._digest(salt, user, password)] = secret
-        if len(self._proven) > _MOST_PROVEN:
+        if len(self._proven) > _MAX_PROVEN:
             self._proven.popitem(last=False)
 
     def _digest(self, *parts: str) -> bytes:

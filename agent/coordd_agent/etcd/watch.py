@@ -47,7 +47,7 @@ from coordd_agent.etcd.method import Method
 from coordd_agent.etcd.pages import Event, Page
 from coordd_agent.limits import record_refusal
 
-MOST_WATCHES = 100_000
+MAX_WATCHES = 100_000
 """Maximum number of watches on one stream."""
 WAIT_MS = 30_000
 FRAGMENT_BYTES = 1536 * 1024
@@ -412,9 +412,9 @@ class _Stream:
 
     def _number(self, wanted: int) -> int:
         """Return the number for a new watch: the wanted one, or the next for 0. Raises: EtcdError."""
-        if len(self._watches) >= MOST_WATCHES:
-            record_refusal("watches_per_stream", f"more than {MOST_WATCHES} watches on one stream")
-            raise EtcdError(0, f"coordd: more than {MOST_WATCHES} watches on one stream")
+        if len(self._watches) >= MAX_WATCHES:
+            record_refusal("watches_per_stream", f"more than {MAX_WATCHES} watches on one stream")
+            raise EtcdError(0, f"coordd: more than {MAX_WATCHES} watches on one stream")
         if wanted in self._watches and wanted:
             raise EtcdError(0, "mvcc: duplicate watch ID provided on the WatchStream")
         if wanted:

@@ -32,7 +32,7 @@ from coordd_agent.httpserver.protocol import Answers
 from coordd_agent.httpserver.reply import REASON, Reply, settled
 from coordd_agent.httpserver.request import Incoming
 
-_MOST_REASON = 1024
+_MAX_REASON = 1024
 """Longest reason in a line, in bytes."""
 _UNKNOWN_TOKEN = (UNKNOWN_TOKEN, "ACL token not found", "etcdserver: invalid auth token")
 """Texts for an unknown token: those of Consul's API, of the servers and of etcd."""
@@ -110,7 +110,7 @@ def _told(reply: Reply) -> dict[str, Any]:
         if reply.body in (b"false", b"false\n"):
             return {"outcome": "refused", "reason": "its condition did not hold"}
         return {"outcome": "done"}
-    reason = reply.headers.get(REASON) or _content(reply)[:_MOST_REASON].decode(errors="replace")
+    reason = reply.headers.get(REASON) or _content(reply)[:_MAX_REASON].decode(errors="replace")
     return failed(reply.status, reason, denied=REASON in reply.headers or "Permission denied" in reason)
 
 

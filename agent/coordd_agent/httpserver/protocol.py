@@ -28,7 +28,7 @@ import httptools
 from coordd.errors import BusyError
 from coordd.quotas import OverShareError
 from coordd_agent.access.quotas import memory_caller
-from coordd_agent.future import Later
+from coordd_agent.future import Future
 from coordd_agent.httpserver.paths import path_of, with_ascii_line
 from coordd_agent.httpserver.rate_limit import other_host
 from coordd_agent.httpserver.reply import Promised, Reply, plain
@@ -40,7 +40,7 @@ MAX_HEAD_BYTES = 16 * 1024
 MAX_HEADERS = 100
 HEAD_S = 10.0
 """Time for the head of a request, from its first byte on."""
-BODY_S, LEAST_BYTES_PER_S = 60.0, 16 * 1024
+BODY_S, MIN_BYTES_PER_S = 60.0, 16 * 1024
 """Time for a body: 60 s, and one more second for each 16 KiB that arrive."""
 WRITE_S = 60.0
 """A client that is too slow to read its replies is disconnected after this time."""
@@ -71,10 +71,10 @@ class BodyMemory(Quota):
     def __init__(
         self,
         unbounded: Callable[[str], bool] = lambda token: False,
-        most: int = 256 * 1024 * 1024,
+        maximum: int = 256 * 1024 * 1024,
         accepted: Container[str] = (),
     ) -> None:
-        super().__init__("http_memory", most, "bytes of requests and replies")
+        super().__init__("http_memory", maximum, "bytes of requests and replies")
         self._unbounded = unbounded
         self._accepted = accepted
 
@@ -318,7 +318,7 @@ class Connection(asyncio.Protocol):
     def on_body(self, body: bytes) -> None:
         self._head_bytes = 0
         self._size += len(body)
-        self.deadline += len(body) / LEAST_BYTES_PER_S
+        self.deadline += len(body) / MIN_BYTES_PER_S
         if self._refusal is None and self._size > self._limit and self._incoming is not None:
             self._refusal = self._answers.refuse_body(self._incoming, self._size)
         if self._refusal is None and self._incoming is not None:
@@ -365,7 +365,7 @@ class Connection(asyncio.Protocol):
             if isinstance(answer, Reply) and isinstance(answer.body, bytes):
                 self._write(answer, incoming)
                 self._done()
-            elif isinstance(answer, Later):
+            elif isinstance(answer, Future):
                 answer.then(self._answered)
             else:
                 self._task = asyncio.get_running_loop().create_task(self._wait_for(answer, incoming))

@@ -12,7 +12,7 @@ from coordd.quotas import token_key
 from coordd_agent.limits import record_refusal
 
 BURST_S = 2.0
-MOST_BUCKETS = 8_192
+MAX_BUCKETS = 8_192
 """The least recently used buckets go first, and are full if they are needed again."""
 
 
@@ -46,13 +46,13 @@ class Rates:
         for key, left in filled:
             self._buckets[key] = (left - allowed, now)
             self._buckets.move_to_end(key)
-        while len(self._buckets) > MOST_BUCKETS:
+        while len(self._buckets) > MAX_BUCKETS:
             self._buckets.popitem(last=False)
         if not allowed:
             record_refusal("rate", f"more than {self.per_second} requests per second", setting="http.requests_per_s")
         return allowed
 
     def _filled(self, key: tuple[str, Hashable], now: float) -> float:
-        most = self.per_second * BURST_S
-        left, at = self._buckets.get(key, (most, now))
-        return min(most, left + (now - at) * self.per_second)
+        maximum = self.per_second * BURST_S
+        left, at = self._buckets.get(key, (maximum, now))
+        return min(maximum, left + (now - at) * self.per_second)

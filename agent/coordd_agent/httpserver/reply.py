@@ -14,9 +14,9 @@ import msgspec
 from coordd.messages.client import Consistency, ReadResult
 from coordd_agent.consul.endpoint import Answer
 from coordd_agent.consul.errors import HttpError
-from coordd_agent.future import Later
+from coordd_agent.future import Future
 
-LEAST_GZIP_BYTES = 1400
+MIN_GZIP_BYTES = 1400
 """Bodies that are smaller are not compressed: they would not get much smaller."""
 TEXT = "text/plain; charset=utf-8"
 INDEX = "X-Consul-Index"
@@ -87,7 +87,7 @@ def of_answer(answer: Answer, about: Mapping[str, str], *, pretty: bool = False,
     if answer.content_type and (body or answer.content_type != "application/json"):
         headers["Content-Type"] = answer.content_type
         headers["X-Content-Type-Options"] = "nosniff"
-    if gzip and isinstance(body, bytes) and len(body) >= LEAST_GZIP_BYTES:
+    if gzip and isinstance(body, bytes) and len(body) >= MIN_GZIP_BYTES:
         body = gzip_module.compress(body, 1, mtime=0)
         headers["Content-Encoding"] = "gzip"
     return Reply(answer.status, body, headers)
@@ -108,20 +108,20 @@ def about_read(found: ReadResult, consistency: Consistency, token: str) -> dict[
         "X-Consul-Effective-Consistency": LEVELS[consistency],
         "X-Consul-Query-Backend": "blocking-query",
     }
-    return headers | about_rights(found.filtered, token)
+    return headers | about_permissions(found.filtered, token)
 
 
-def about_rights(filtered: bool, token: str) -> dict[str, str]:
+def about_permissions(filtered: bool, token: str) -> dict[str, str]:
     """Tell clients that have shown a token if they may not see all results."""
     return {"X-Consul-Results-Filtered-By-ACLs": "true"} if filtered and token else {}
 
 
-Promised: TypeAlias = Reply | Coroutine[None, None, Reply] | Later[Reply]
+Promised: TypeAlias = Reply | Coroutine[None, None, Reply] | Future[Reply]
 """A reply, or what will give it."""
 
 
 async def settled(answer: Promised) -> Reply:
     """Wait for an answer of `Answers`."""
-    if isinstance(answer, Later):
+    if isinstance(answer, Future):
         return await answer.future()
     return answer if isinstance(answer, Reply) else await answer

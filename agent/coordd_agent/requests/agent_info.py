@@ -8,9 +8,9 @@ from coordd.errors import InvalidError
 from coordd.messages.client import ServerInfo
 from coordd.messages.coordinate import Coordinate
 from coordd_agent.access.tokens import OwnToken
-from coordd_agent.catalog.heartbeats import Beats
+from coordd_agent.catalog.heartbeats import Heartbeats
 from coordd_agent.catalog.locality import Location
-from coordd_agent.info import Figures
+from coordd_agent.info import Metrics
 from coordd_agent.requests.control import Control
 from coordd_agent.requests.datacenters import Datacenter, Datacenters
 from coordd_agent.requests.dispatch import OF_THIS_HOST
@@ -26,18 +26,18 @@ class AboutAgent:
     rights: OwnToken
     local: LocalRequests
     control: Control
-    beats: Beats
+    beats: Heartbeats
     list_servers: Callable[[], tuple[ServerInfo, ...]]
-    all_figures: Figures
+    all_figures: Metrics
     here: Location
     page_enabled: bool
     dashboard_url: str
     datacenters: Datacenters
 
     def seen_in(self, there: Datacenter) -> "AboutAgent":
-        return _SeenElsewhere(self, there)
+        return _SeenRemote(self, there)
 
-    def figures(self) -> Mapping[str, str | int | float | bool]:
+    def metrics(self) -> Mapping[str, str | int | float | bool]:
         return self.all_figures.info().figures
 
     @property
@@ -61,7 +61,7 @@ class AboutAgent:
         return self.rights.default_policy
 
 
-class _SeenElsewhere(AboutAgent):
+class _SeenRemote(AboutAgent):
     """The agent for a request to another datacenter. What concerns this host is missing, because
     that datacenter has judged the caller's token."""
 

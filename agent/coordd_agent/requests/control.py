@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from coordd.errors import ConfigError, CoorddError, InvalidError, StorageError
 from coordd.messages.command import Deregister
 from coordd_agent.access.tokens import OwnToken, Tokens, Use
-from coordd_agent.catalog.anti_entropy import Syncer
-from coordd_agent.catalog.heartbeats import Beats
+from coordd_agent.catalog.anti_entropy import AntiEntropy
+from coordd_agent.catalog.heartbeats import Heartbeats
 from coordd_agent.cluster.cache import Cache
 from coordd_agent.cluster.client import ClusterClient
 from coordd_agent.log_monitor import RecentLog
@@ -34,11 +34,11 @@ class Control:
     rights: OwnToken
     registry: Registry
     registrar: Registrar
-    syncer: Syncer
-    beats: Beats
+    syncer: AntiEntropy
+    beats: Heartbeats
     cache: Cache
     log: RecentLog
-    end: Callable[[], None] = lambda: None
+    close: Callable[[], None] = lambda: None
     reload_certificates: Callable[[], None] = lambda: None
     """Reads the certificates again. Raises: ConfigError."""
 
@@ -103,4 +103,4 @@ class Control:
             log.info("left the cluster")
         except CoorddError as error:
             log.warning("the node stays in the catalog: %s", error)
-        asyncio.get_running_loop().call_later(_LAST_ANSWER_S, self.end)
+        asyncio.get_running_loop().call_later(_LAST_ANSWER_S, self.close)

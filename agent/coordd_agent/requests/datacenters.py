@@ -18,9 +18,9 @@ from coordd.services.query_selection import chosen
 from coordd_agent.access.authorizers import Authorizers
 from coordd_agent.cluster.client import ClusterClient
 from coordd_agent.cluster.prepared_queries import failover_order, instances_query
-from coordd_agent.cluster.remote import Distant, joined
+from coordd_agent.cluster.remote import Remote, joined
 from coordd_agent.cluster.subscriptions import StartTask, Subscriptions
-from coordd_agent.future import Later
+from coordd_agent.future import Future
 from coordd_agent.internal_errors import answerable
 from coordd_agent.limits import record_refusal
 from coordd_agent.requests.dispatch import Requests
@@ -36,15 +36,15 @@ class Datacenter:
         self.name = name
         self.servers: tuple[ServerInfo, ...] = ()
         self.looked_at = 0.0
-        self._distant = Distant(cluster, name)
-        self.authorizers = Authorizers(self._distant, remote=True)
-        subscriptions = Subscriptions(self._distant, start_task, self.authorizers, remote=True)
-        self.requests = Requests(self._distant, subscriptions, self.authorizers, None, start_task)
+        self._remote = Remote(cluster, name)
+        self.authorizers = Authorizers(self._remote, remote=True)
+        subscriptions = Subscriptions(self._remote, start_task, self.authorizers, remote=True)
+        self.requests = Requests(self._remote, subscriptions, self.authorizers, None, start_task)
 
     async def look(self) -> None:
         """Ask for its servers, and whether it has access control. Raises: RequestError."""
         self.looked_at = time.monotonic()
-        reply = await self._distant.request(ServersRequest(), timeout=_LOOK_S)
+        reply = await self._remote.request(ServersRequest(), timeout=_LOOK_S)
         self.servers = request_types.expect(reply, Servers).servers
         await self.authorizers.of("")
 
@@ -64,7 +64,7 @@ class Datacenters:
         self._cluster = cluster
         self._start_task = start_task
         self._known: dict[str, Datacenter] = {}
-        self._lookups: dict[str, Later[Datacenter | CoorddError]] = {}
+        self._lookups: dict[str, Future[Datacenter | CoorddError]] = {}
 
     async def find(self, name: str) -> Datacenter:
         """Raises: NoPathError if there is none or it can't be reached; RequestError."""
@@ -95,7 +95,7 @@ class Datacenters:
         body = Read(instances_query(prepared, is_known=failed == self._here), "stale")
         for name in failover_order(query, names):
             found = Failover((), name, found.asked + 1)
-            there = Distant(self._cluster, name, by_own_token=True) if name != self._here else self._cluster
+            there = Remote(self._cluster, name, by_own_token=True) if name != self._here else self._cluster
             try:
                 reply = await there.ask(request_types.relay(body, token, _LOOK_S))
                 health = request_types.expect(request_types.expect(reply, ReadResult).value, Health)
@@ -105,13 +105,13 @@ class Datacenters:
                 return found._replace(instances=instances)
         return found
 
-    def _lookup(self, name: str) -> Later[Datacenter | CoorddError]:
+    def _lookup(self, name: str) -> Future[Datacenter | CoorddError]:
         """Return the running lookup of a name, or start one. Raises: BusyError."""
         if name not in self._lookups:
             if len(self._lookups) >= MAX_LOOKUPS:
                 record_refusal("datacenter_lookups", f"{MAX_LOOKUPS} unknown datacenters are being looked up")
                 raise BusyError("too many unknown datacenters are being looked up; try again later")
-            self._lookups[name] = Later()
+            self._lookups[name] = Future()
             self._start_task(self._look_up(name))
         return self._lookups[name]
 

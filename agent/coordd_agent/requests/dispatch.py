@@ -29,10 +29,10 @@ from coordd.types import Index
 from coordd_agent.access.authorizers import Authorizers
 from coordd_agent.access.quotas import TokenQuota
 from coordd_agent.cluster.client import ClusterClient
-from coordd_agent.cluster.remote import Distant
+from coordd_agent.cluster.remote import Remote
 from coordd_agent.cluster.shared_reads import SharedReads
 from coordd_agent.cluster.subscriptions import QUERY_BYTES, StartTask, Subscriptions, encoded_size
-from coordd_agent.future import Later
+from coordd_agent.future import Future
 from coordd_agent.internal_errors import answerable
 from coordd_agent.requests.local_requests import LocalRequests
 
@@ -100,7 +100,7 @@ class Requests:
         start_task: StartTask,
     ) -> None:
         """`own` answers what concerns this host, or is None for another datacenter."""
-        maximum = MAX_REMOTE_REQUESTS if isinstance(cluster, Distant) else MAX_REQUESTS
+        maximum = MAX_REMOTE_REQUESTS if isinstance(cluster, Remote) else MAX_REQUESTS
         self._open = TokenQuota("requests", maximum, "requests at once", authorizers, _REQUEST_BYTES)
         self._waits = TokenQuota("waiting_reads", MAX_WAITING, "reads that wait for a change", authorizers, QUERY_BYTES)
         self._queues = False
@@ -148,12 +148,12 @@ class Requests:
         finally:
             self._open.release(held)
 
-    def join(self, body: Read, token: str, budget_s: float) -> Later[ReadResult | CoorddError]:
+    def join(self, body: Read, token: str, budget_s: float) -> Future[ReadResult | CoorddError]:
         """Do the same as `ask` for a read, without a task for each caller. Callers who share a read
         take one place together. Raises: BusyError, or TransportError once the agent stops."""
         size = encoded_size(body)
         if self._open.needs_lookup(token, size):
-            later: Later[ReadResult | CoorddError] = Later()
+            later: Future[ReadResult | CoorddError] = Future()
             self._start_task(_report(self.ask(body, token, budget_s), later.come))
             return later
         held = self._open.acquire(token, size)
@@ -257,7 +257,7 @@ class Requests:
         size = encoded_size(body)
         await self._waits.authenticate(token, size)
         held = self._waits.acquire(token, size)
-        read: Later[ReadResult | CoorddError] | None = None
+        read: Future[ReadResult | CoorddError] | None = None
         try:
             loop = asyncio.get_running_loop()
             deadline = loop.time() + budget_s
@@ -307,7 +307,7 @@ class Requests:
 
     async def _applied_index(self) -> Index | None:
         """Return a server's applied index, or None if it does not report one. This needs no permission."""
-        if isinstance(self._cluster, Distant):  # remote views carry only the index of their own result
+        if isinstance(self._cluster, Remote):  # remote views carry only the index of their own result
             state = request_types.expect(await self._cluster.request(ServersRequest(state=True)), Servers).state
             return state.applied if state is not None else None
         async with contextlib.aclosing(self._cluster.subscribe(ResolveToken(), token="")) as views:

@@ -34,8 +34,8 @@ from coordd.messages.query import (
     RegisteredService,
 )
 from coordd.services.check_kinds import ABOUT_HOST
-from coordd_agent.access.local_permissions import Judge, demand, judged, visible
-from coordd_agent.catalog.anti_entropy import STALL_S, Pushed, Syncer
+from coordd_agent.access.local_permissions import Judge, judged, require, visible
+from coordd_agent.catalog.anti_entropy import STALL_S, AntiEntropy, Pushed
 from coordd_agent.catalog.overlay import LocalOverlay, local_checks, local_entry
 from coordd_agent.checks.schedule import MAX_OUTPUT_BYTES, shorten
 from coordd_agent.dns.resolver import Resolver
@@ -59,7 +59,7 @@ class LocalRequests:
     registry: Registry
     registrar: Registrar
     runner: CheckRunner
-    syncer: Syncer
+    syncer: AntiEntropy
     resolver: Resolver
     control: Control
     overlay: LocalOverlay | None = None
@@ -98,7 +98,7 @@ class LocalRequests:
         """Answer a request, as far as the caller's token allows it. Raises: RequestError."""
 
         def judge(known: Registrations) -> None:
-            demand(authorizer, known, self.syncer.node.name, body)
+            require(authorizer, known, self.syncer.node.name, body)
 
         judge(self.registered)
         return visible(authorizer, await self._answer(body, judge, budget_s))
@@ -138,7 +138,7 @@ class LocalRequests:
         pushed = await self.syncer.push(budget_s * _PUSH_SHARE, concerned)
         return Ok(pushed.index, pushed.problem)
 
-    def demand_for_http(self, checks: Iterable[CheckSpec]) -> None:
+    def require_for_http(self, checks: Iterable[CheckSpec]) -> None:
         """Raises: DeniedError if one of these checks must not be registered over HTTP."""
         told = {name for check in checks for name in ABOUT_HOST if getattr(check, name)}
         if told and not self.runner.about_host_over_http:

@@ -20,7 +20,7 @@ from coordd_agent.services.consul_json import Duration, JsonError, decode
 
 STATUSES: tuple[CheckStatus, ...] = get_args(CheckStatus)
 MS = 10**6
-_LEAST_MS = {"interval_ms": 1_000, "ttl_ms": 100}
+_MIN_MS = {"interval_ms": 1_000, "ttl_ms": 100}
 """Consul runs no check more often than once a second, whatever is requested."""
 _SCRIPT_TIMEOUT_MS = 30_000
 _WORD = re.compile(r"(?<=[a-z])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])")
@@ -167,7 +167,7 @@ def _value(field: Field, given: Any) -> Any:
     if given <= 0:
         return setting.default
     number = given // MS if setting.unit == "ms" else given
-    return int(min(max(number, _LEAST_MS.get(field.name, setting.least or 0)), setting.most or number))
+    return int(min(max(number, _MIN_MS.get(field.name, setting.minimum or 0)), setting.maximum or number))
 
 
 def _headers(given: dict[str, list[str]]) -> dict[str, str]:

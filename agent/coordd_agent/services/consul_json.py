@@ -41,7 +41,7 @@ StrictDuration = Annotated[Duration, "strict"]
 """A duration that is refused if it is neither text nor a number."""
 Unsigned = Annotated[int, "unsigned", msgspec.Meta(extra_json_schema={"minimum": 0})]
 
-MOST_VALUES = 16 * 1024
+MAX_VALUES = 16 * 1024
 """Limit for one document: lists, objects and commas. A service with all that it may have needs some
 1,000."""
 _MARK = re.compile(rb'"(?:[^"\\]++|\\.?)*+"?|[,\[{]', re.DOTALL)
@@ -51,7 +51,7 @@ _DECODER = json.JSONDecoder()
 _INT64, _UINT64 = range(-(1 << 63), 1 << 63), range(1 << 64)
 _TRUE, _FALSE = ("1", "t", "T", "true", "TRUE", "True"), ("0", "f", "F", "false", "FALSE", "False")
 _INT = re.compile("[+-]?[0-9]+")
-_MOST_DIGITS = 64
+_MAX_DIGITS = 64
 _HALF_PAIR = re.compile("[\ud800-\udfff]")
 _CUT_OFF = "unexpected EOF"
 _SYNTAX = {
@@ -61,7 +61,7 @@ _SYNTAX = {
     "Invalid \\": "in string escape code",
 }
 """Go's words, by the beginning of Python's message."""
-_TEXTS = re.compile(r'"(?:[^"\\]|\\.)*"', re.DOTALL)
+_STRINGS = re.compile(r'"(?:[^"\\]|\\.)*"', re.DOTALL)
 _FAULT = re.compile(r"Expected `(.*)`, got `\w+`(?: - at `\$(.+)`)?")
 _IN_WORDS = {
     "int": "a whole number",
@@ -109,7 +109,7 @@ def parse_int(text: str) -> int:
     """Return the value of a decimal number, as Go reads it. Raises: JsonError."""
     if not _INT.fullmatch(text):
         raise JsonError(f'strconv.Atoi: parsing "{text}": invalid syntax')
-    if len(text) > _MOST_DIGITS or int(text) not in _INT64:
+    if len(text) > _MAX_DIGITS or int(text) not in _INT64:
         raise JsonError(f'strconv.Atoi: parsing "{text}": value out of range')
     return int(text)
 
@@ -120,7 +120,7 @@ def decode(body: bytes, shape: type[T], *, strict: bool = True, aliases: Mapping
     if not body.strip():
         raise JsonError("EOF")
     if _has_too_many_values(body):
-        raise JsonError(f"more than {MOST_VALUES} values in one document")
+        raise JsonError(f"more than {MAX_VALUES} values in one document")
     try:
         document, _ = _DECODER.raw_decode(body.decode(errors="replace").lstrip())
     except json.JSONDecodeError as error:
@@ -133,10 +133,10 @@ def decode(body: bytes, shape: type[T], *, strict: bool = True, aliases: Mapping
 def _has_too_many_values(body: bytes) -> bool:
     """Return whether the document has too many values, without parsing it: half a megabyte of `{}`
     would block all other requests for a second."""
-    if sum(map(body.count, (b",", b"[", b"{"))) <= MOST_VALUES:
+    if sum(map(body.count, (b",", b"[", b"{"))) <= MAX_VALUES:
         return False
     marks = (found for found in _MARK.finditer(body) if found[0][:1] != b'"')  # not counting those inside strings
-    return next(islice(marks, MOST_VALUES, None), None) is not None
+    return next(islice(marks, MAX_VALUES, None), None) is not None
 
 
 class _Rules(NamedTuple):
@@ -285,7 +285,7 @@ def syntax_fault(error: json.JSONDecodeError) -> str:
 def _is_in_object(before: str) -> bool:
     """Return whether the innermost open bracket is that of an object."""
     opened = 0
-    for sign in reversed(_TEXTS.sub("", before)):
+    for sign in reversed(_STRINGS.sub("", before)):
         opened += (sign in "{[") - (sign in "}]")
         if opened > 0:
             return sign == "{"

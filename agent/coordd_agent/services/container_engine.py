@@ -18,7 +18,7 @@ from urllib.parse import quote
 
 import msgspec
 
-from coordd.backoff import Pause
+from coordd.backoff import Backoff
 from coordd.errors import CoorddError, DeniedError
 from coordd.messages.check import CheckSpec
 from coordd_agent.checks.http import read_headers, read_status
@@ -34,16 +34,16 @@ _MAX_LIST_BYTES = 16 * 1024 * 1024
 _ANSWER_S = 10.0
 _PAUSE_S = 0.1
 """Pause between two lists, because events come in groups."""
-_LEAST_PAUSE_S, _MOST_PAUSE_S = 0.5, 10.0
+_MIN_PAUSE_S, _MAX_PAUSE_S = 0.5, 10.0
 """Between two connections."""
 
 
 class ContainerEngine:
-    def __init__(self, socket: str, registrar: Registrar, demand: Callable[[Iterable[CheckSpec]], None]) -> None:
-        """`demand` raises DeniedError for checks that labels may not ask for."""
+    def __init__(self, socket: str, registrar: Registrar, require: Callable[[Iterable[CheckSpec]], None]) -> None:
+        """`require` raises DeniedError for checks that labels may not ask for."""
         self._socket = socket
         self._registrar = registrar
-        self._demand = demand
+        self._require = require
         self._described: dict[str, Described] = {}
         self._faults: dict[str, str] = {}
         """Why containers are not registered, by name. Each error is logged once."""
@@ -58,7 +58,7 @@ class ContainerEngine:
             with contextlib.suppress(CoorddError):  # the registrar has logged the error
                 await self._register([], {})
             return
-        backoff, clock = Pause(_LEAST_PAUSE_S, _MOST_PAUSE_S), asyncio.get_running_loop().time
+        backoff, clock = Backoff(_MIN_PAUSE_S, _MAX_PAUSE_S), asyncio.get_running_loop().time
         while True:
             begun = clock()
             try:
@@ -66,9 +66,9 @@ class ContainerEngine:
             except (OSError, ValueError, EOFError, msgspec.MsgspecError, CoorddError) as error:
                 told = error.strerror if isinstance(error, OSError) else str(error)
                 self._tell((told or str(error) or "it does not answer").lower())
-            if clock() - begun > 2 * _MOST_PAUSE_S:
+            if clock() - begun > 2 * _MAX_PAUSE_S:
                 backoff.reset()
-            await asyncio.sleep(backoff.spread())
+            await asyncio.sleep(backoff.next_with_jitter())
 
     def _tell(self, problem: str) -> None:
         if problem and problem != self._problem:
@@ -101,7 +101,7 @@ class ContainerEngine:
         services: list[ServiceWithChecks] = []
         for name, one in self._described.items():
             try:
-                self._demand(check for service in one.services for check in service.checks)
+                self._require(check for service in one.services for check in service.checks)
                 services += one.services
             except DeniedError as error:
                 faults[name] = str(error)

@@ -14,7 +14,7 @@ import msgspec
 from coordd.errors import StorageError
 from coordd.messages.command import AgentRun
 from coordd.processes.data_dir import UNNAMED_HOSTS
-from coordd_agent.services.store import FolderLock, read_small, write_durably
+from coordd_agent.services.store import DirectoryLock, read_small, write_durably
 
 log = logging.getLogger(__name__)
 
@@ -26,17 +26,17 @@ _SERVERS_FILE = "servers.json"
 _CONFIGURED_FILE = "configured-servers.json"
 """What `[[servers]]` contained when the known servers were learned."""
 _RUNS_FILE = "runs"
-MOST_RUNS = 15
+MAX_RUNS = 15
 RESULTS_FILE = "ttl-reports.json"
 """The file once contained only reports of TTL checks, hence its name."""
 
 
-class Keeper:
+class Persistence:
     """The data folder of the agent, which it locks. Raises: InUseError, StorageError."""
 
-    def __init__(self, folder: Path) -> None:
-        self._lock = FolderLock(folder)
-        self.folder = folder
+    def __init__(self, directory: Path) -> None:
+        self._lock = DirectoryLock(directory)
+        self.directory = directory
         self._configured = _as_json({})
         self._writing = asyncio.Lock()
         self._results_wanted = asyncio.Event()
@@ -44,15 +44,15 @@ class Keeper:
 
     @property
     def registrations(self) -> bytes | None:
-        return read_small(self.folder / "services.json")
+        return read_small(self.directory / "services.json")
 
     @property
     def results(self) -> bytes | None:
-        return read_small(self.folder / RESULTS_FILE)
+        return read_small(self.directory / RESULTS_FILE)
 
     def node_id(self) -> str:
         """Return the id of this installation. It is created at the first start."""
-        path = self.folder / "node-id"
+        path = self.directory / "node-id"
         known = read_small(path)
         if known is not None and known.strip():
             return known.decode("utf-8-sig", errors="replace").strip()
@@ -62,7 +62,7 @@ class Keeper:
 
     def node_name(self, host: str) -> str:
         """Return the name of this node: that of the host, or the last one while the host has none."""
-        path = self.folder / "node-name"
+        path = self.directory / "node-name"
         known = (read_small(path) or b"").decode(errors="replace").strip()
         if host in UNNAMED_HOSTS:
             return known or host
@@ -73,14 +73,14 @@ class Keeper:
 
     def new_run(self) -> AgentRun:
         """Return a new run for this process (`AgentRun`), with the ids of earlier ones."""
-        before = (read_small(self.folder / _RUNS_FILE) or b"").decode(errors="replace").split()
-        return AgentRun(uuid.uuid4().hex[:16], tuple(before[-MOST_RUNS:]))
+        before = (read_small(self.directory / _RUNS_FILE) or b"").decode(errors="replace").split()
+        return AgentRun(uuid.uuid4().hex[:16], tuple(before[-MAX_RUNS:]))
 
     def begin_run(self, run: AgentRun) -> None:
         """Save the run. This must happen before the catalog hears of it. If the disk is full, the
         agent starts nevertheless."""
         try:
-            write_durably(self.folder / _RUNS_FILE, "\n".join([*run.before, run.id, ""]).encode())
+            write_durably(self.directory / _RUNS_FILE, "\n".join([*run.before, run.id, ""]).encode())
         except StorageError as error:
             log.warning("not saved: %s", error)
 
@@ -90,11 +90,11 @@ class Keeper:
 
     def servers(self) -> list[tuple[str, str]]:
         """Return client address and public key of the servers that were last known."""
-        content = read_small(self.folder / _SERVERS_FILE)
+        content = read_small(self.directory / _SERVERS_FILE)
         try:
             return list(msgspec.json.decode(content, type=dict[str, str]).items()) if content else []
         except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-            raise StorageError(f"{self.folder / _SERVERS_FILE} can't be read: {error}; remove it") from error
+            raise StorageError(f"{self.directory / _SERVERS_FILE} can't be read: {error}; remove it") from error
 
     def servers_beside(self, configured: Mapping[str, str]) -> tuple[dict[str, str], dict[str, str]]:
         """Return the known servers to use together with the configured ones, and those to use only
@@ -105,7 +105,7 @@ class Keeper:
         """
         learned = dict(self.servers())
         self._configured = _as_json(dict(sorted(configured.items())))
-        before = read_small(self.folder / _CONFIGURED_FILE)
+        before = read_small(self.directory / _CONFIGURED_FILE)
         if before == self._configured or not set(learned.values()).isdisjoint(configured.values()):
             return learned, {}
         if before is None:  # saved by an earlier version: the configured servers may be replaced by now
@@ -120,7 +120,7 @@ class Keeper:
     async def save_registrations(self, content: bytes) -> None:
         """Write the registrations. They are on disk on return. Raises: StorageError, DiskFullError."""
         async with self._writing:
-            await asyncio.to_thread(write_durably, self.folder / "services.json", content)
+            await asyncio.to_thread(write_durably, self.directory / "services.json", content)
 
     def save_results_soon(self, first: bool) -> None:
         """Have the results written. `first` has them written without the usual pause."""
@@ -144,7 +144,7 @@ class Keeper:
             if self._results_wanted.is_set():
                 # Not in a thread: nobody would wait for its end any more.
                 with contextlib.suppress(StorageError):
-                    write_durably(self.folder / RESULTS_FILE, results())
+                    write_durably(self.directory / RESULTS_FILE, results())
 
     def close(self) -> None:
         self._lock.close()
@@ -153,7 +153,7 @@ class Keeper:
         """Write a file that the agent can do without. An error is logged."""
         try:
             async with self._writing:
-                await asyncio.to_thread(write_durably, self.folder / name, content)
+                await asyncio.to_thread(write_durably, self.directory / name, content)
         except StorageError as error:
             log.warning("not saved: %s", error)
 

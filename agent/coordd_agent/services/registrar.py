@@ -16,7 +16,7 @@ from typing import NamedTuple, TypeAlias
 
 from coordd.errors import CoorddError, DiskFullError, RequestError, StorageError
 from coordd.messages.validation import dns_fault
-from coordd_agent.services.persistence import Keeper
+from coordd_agent.services.persistence import Persistence
 from coordd_agent.services.registrations import (
     NO_REGISTRATIONS,
     LocalCheck,
@@ -34,9 +34,9 @@ log = logging.getLogger(__name__)
 
 Change: TypeAlias = Callable[[Registrations], Registrations]
 _RETRY_S = 30.0
-MOST_LINES = 20
+MAX_LINES = 20
 """How many log lines one change may cause. A reload can bring thousands of services."""
-LEAST_S = 60.0
+MIN_S = 60.0
 """The shortest time until a critical service is deregistered, as in Consul: it may just restart."""
 LOOK_S = 5.0
 
@@ -47,7 +47,7 @@ class _Waiting(NamedTuple):
 
 
 class Registrar:
-    def __init__(self, registry: Registry, keeper: Keeper, services_dir: Path | None, files: Files) -> None:
+    def __init__(self, registry: Registry, keeper: Persistence, services_dir: Path | None, files: Files) -> None:
         """Load what is saved and what is in the files. Raises: StorageError."""
         self.file_faults: dict[str, str] = {}
         self._registry = registry
@@ -117,7 +117,7 @@ class Registrar:
             await self._keeper.save_registrations(content)
         except DiskFullError as error:
             log.error("nothing was registered or deregistered: %s", error)
-            return RequestError(f"the disk of {self._keeper.folder} on this host is full: nothing was changed")
+            return RequestError(f"the disk of {self._keeper.directory} on this host is full: nothing was changed")
         except StorageError as error:
             log.error("nothing was registered or deregistered: %s", error)
             return RequestError(f"{error}; nothing was changed")
@@ -149,10 +149,10 @@ def _tell(registered: Registrations, before: Registrations) -> None:
     now = {key: one.definition for key, one in registered.services.items()}
     changed = [("registered", key) for key, one in now.items() if was.get(key) != one]
     changed += [("deregistered", key) for key in was if key not in now]
-    for what, key in changed[:MOST_LINES]:
+    for what, key in changed[:MAX_LINES]:
         log.info("service %s %s", key, what)
-    if len(changed) > MOST_LINES:
-        log.info("%d more services registered or deregistered", len(changed) - MOST_LINES)
+    if len(changed) > MAX_LINES:
+        log.info("%d more services registered or deregistered", len(changed) - MAX_LINES)
 
 
 def _end(done: "asyncio.Future[None]", error: RequestError | None) -> None:
@@ -178,7 +178,7 @@ class _Timer(NamedTuple):
         return known.services.get(check.service_id) is self.service and known.checks.get(check.spec.id) is check
 
     def is_due(self, now: float) -> bool:
-        return now - self.since >= max(LEAST_S, self.check.spec.deregister_critical_service_after_ms / 1000)
+        return now - self.since >= max(MIN_S, self.check.spec.deregister_critical_service_after_ms / 1000)
 
 
 class CriticalServices:

@@ -34,19 +34,21 @@ class Files(NamedTuple):
     faults: dict[str, str]
 
 
-def read_files(folder: Path | None) -> Files:
+def read_files(directory: Path | None) -> Files:
     """Read all definitions in a folder. Raises: ConfigError if the folder can't be read."""
-    return read_all(definition_files(folder))
+    return read_all(definition_files(directory))
 
 
-def definition_files(folder: Path | None) -> list[Path]:
+def definition_files(directory: Path | None) -> list[Path]:
     """Return the paths of all definitions in a folder. Hidden files are left out, and those with
     other endings, as editors and package managers leave them behind. Raises: ConfigError if the
     folder can't be read."""
     try:
-        found = list(folder.iterdir()) if folder is not None else []
+        found = list(directory.iterdir()) if directory is not None else []
     except OSError as error:
-        raise ConfigError(f"services_dir {folder} can't be read: {(error.strerror or str(error)).lower()}") from error
+        raise ConfigError(
+            f"services_dir {directory} can't be read: {(error.strerror or str(error)).lower()}"
+        ) from error
     return sorted(path for path in found if path.suffix.lower() in _READERS and not path.name.startswith("."))
 
 
@@ -190,12 +192,12 @@ def _with_units(check: Mapping[str, Any]) -> dict[str, Any]:
     """Return the object with units added to times. `ttl = 30` means seconds; numbers from a million
     on are nanoseconds, as in requests."""
     return {
-        key: f"{value}s" if key in _SPANS and type(value) in (int, float) and 0 < value < _LEAST_NS else value
+        key: f"{value}s" if key in _SPANS and type(value) in (int, float) and 0 < value < _MIN_NS else value
         for key, value in check.items()
     }
 
 
 _SPANS = ("interval", "timeout", "ttl", "deregister_critical_service_after", "deregistercriticalserviceafter")
-_LEAST_NS = 10**6
+_MIN_NS = 10**6
 """A millisecond. No check has shorter times."""
 _READERS: dict[str, Callable[[Path], FileContent]] = {".toml": _read_toml, ".json": _read_json, ".hcl": _read_hcl}

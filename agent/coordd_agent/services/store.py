@@ -11,22 +11,22 @@ from coordd.processes.data_dir import AGENT, close_to_others
 MAX_FILE_BYTES = 64 * 1024 * 1024
 
 
-class FolderLock:
+class DirectoryLock:
     """A lock on a folder, until `close` or the end of the process. Raises: InUseError if another
     process holds it, StorageError if the folder can't be used."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         try:
-            folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-            close_to_others(folder, AGENT)
-            self._fd = os.open(folder / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+            close_to_others(directory, AGENT)
+            self._fd = os.open(directory / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         except OSError as error:
-            raise StorageError(f"data folder {folder} can't be used: {_reason(error)}") from error
+            raise StorageError(f"data folder {directory} can't be used: {_reason(error)}") from error
         try:
             fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
             os.close(self._fd)
-            raise InUseError(f"data folder {folder} belongs to another running agent") from error
+            raise InUseError(f"data folder {directory} belongs to another running agent") from error
 
     def close(self) -> None:
         os.close(self._fd)
@@ -59,11 +59,11 @@ def write_durably(path: Path, content: bytes) -> None:
             file.flush()
             os.fsync(file.fileno())
         os.replace(aside, path)
-        folder = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
+        directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
         try:
-            os.fsync(folder)
+            os.fsync(directory)
         finally:
-            os.close(folder)
+            os.close(directory)
     except OSError as error:
         if error.errno in (errno.ENOSPC, errno.EDQUOT):
             raise DiskFullError(f"{path} can't be written: {_reason(error)}; it is as it was") from error

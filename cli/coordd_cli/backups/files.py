@@ -22,7 +22,7 @@ from coordd.backups.archive_file import Archive, GroupArchive, Meta, archive_of,
 from coordd.backups.log_file import log_of, read_entries
 from coordd.backups.point_in_time import Moment, newest_before, state_at, time_of
 from coordd.errors import CoorddError, InvalidError, NotFoundError
-from coordd.processes.file_access import exists, is_folder, is_replaceable
+from coordd.processes.file_access import exists, is_directory, is_replaceable
 from coordd_cli.backups.clusters import Origin, cluster_of, group_in, of_one_cluster
 from coordd_cli.backups.groups import Backup, missing_groups, save
 from coordd_cli.call import Call, UsageError
@@ -49,7 +49,7 @@ class _Saved(NamedTuple):
 
 def save_as(link: Link, file: Path, *, stale: bool = False) -> Meta:
     """Save the cluster's state as this file. Raises: CoorddError."""
-    if is_folder(file):
+    if is_directory(file):
         raise UsageError(f"{file} is a folder: give --keep N to save in it")
 
     def name(meta: Meta) -> Path:
@@ -61,42 +61,42 @@ def save_as(link: Link, file: Path, *, stale: bool = False) -> Meta:
     return saved.meta
 
 
-def demand_folder(folder: Path) -> None:
+def require_directory(directory: Path) -> None:
     """Raise CoorddError if there is no such folder: it may be a disk that is not mounted."""
-    if not exists(folder):
+    if not exists(directory):
         raise CoorddError(
-            f"{folder} can't be written: there is no such folder; make it first: install -d -m 700 {folder}"
+            f"{directory} can't be written: there is no such folder; make it first: install -d -m 700 {directory}"
         )
 
 
-def save_in(link: Link, folder: Path, keep: int = 0, *, stale: bool = False) -> tuple[Path, Meta]:
+def save_in(link: Link, directory: Path, keep: int = 0, *, stale: bool = False) -> tuple[Path, Meta]:
     """Save the cluster's state in a folder, in a form that can be rolled forward. If `keep` is not
     0, only that many backups of this cluster are kept, the newest ones. Raises: CoorddError."""
 
     def name(meta: Meta) -> Path:
         """Return a name that is free. Another cluster may have taken the one of this second."""
         times = (time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(at)) for at in count(int(time.time())))
-        files = (folder / f"state-{at}-{meta.index}.snap" for at in times)
+        files = (directory / f"state-{at}-{meta.index}.snap" for at in times)
         file = next(file for file in files if not exists(file) and not exists(file.with_suffix(_PARTIAL)))
         return file.with_suffix(_PARTIAL) if missing_groups(meta) else file
 
-    demand_folder(folder)
-    saved = _save(link, folder / "state", name, stale=stale)
+    require_directory(directory)
+    saved = _save(link, directory / "state", name, stale=stale)
     if keep:
-        _remove_all_but(keep, folder, Origin(saved.meta.cluster_id, saved.meta.cluster))
+        _remove_all_but(keep, directory, Origin(saved.meta.cluster_id, saved.meta.cluster))
     saved.require_complete()
     return saved.file, saved.meta
 
 
-def kept_in(folder: Path) -> list[Path]:
+def kept_in(directory: Path) -> list[Path]:
     """Return the backups in a folder that `save_in` has made, oldest first."""
-    return sorted(one for one in folder.iterdir() if _KEPT.fullmatch(one.name))
+    return sorted(one for one in directory.iterdir() if _KEPT.fullmatch(one.name))
 
 
 @contextmanager
 def opened(file: Path) -> Iterator[Backup]:
     """Open a backup. Raises: CoorddError if it is not complete."""
-    if is_folder(file):
+    if is_directory(file):
         raise UsageError(f"{file} is a folder: name a file in it, or with --at a moment")
     with _told(f"{file} can't be read"), file.open("rb") as source, ExitStack() as stack:
         first = _archive(stack, file, source)
@@ -117,11 +117,11 @@ def _archive(stack: ExitStack, file: Path, source: IO[bytes], group: str = "") -
 
 
 @contextmanager
-def opened_at(call: Call, folder: Path, moment: Moment, cluster: str) -> Iterator[Backup]:
+def opened_at(call: Call, directory: Path, moment: Moment, cluster: str) -> Iterator[Backup]:
     """Open the state as it was at a moment, made of a backup in the folder and the logs beside it.
     `cluster` is the `named` of `of_one_cluster`. Raises: CoorddError."""
-    with _told(f"the backups in {folder} can't be read"), ExitStack() as stack:
-        every = kept_in(folder)
+    with _told(f"the backups in {directory} can't be read"), ExitStack() as stack:
+        every = kept_in(directory)
         own = of_one_cluster(every, cluster, lambda: call.link)
         try:
             backup = newest_before(moment, own)
@@ -175,17 +175,17 @@ def _save(link: Link, beside: Path, name: Callable[[Meta], Path], *, stale: bool
     return _Saved(file, meta, errors)
 
 
-def _remove_all_but(keep: int, folder: Path, cluster: Origin) -> None:
+def _remove_all_but(keep: int, directory: Path, cluster: Origin) -> None:
     """Remove the oldest backups of a cluster with their logs, and temporary files that were left.
     Backups that can't be read count as this cluster's, or they would stay forever. The newest `keep`
     complete backups stay, however many partial ones follow them."""
-    own = [one for one in kept_in(folder) if (its := cluster_of(one)) is None or its.may_be(cluster)]
+    own = [one for one in kept_in(directory) if (its := cluster_of(one)) is None or its.may_be(cluster)]
     complete = [backup for backup in own if not _is_partial(backup)]
     for old in sorted({*own[:-keep]} - {*complete[-keep:]}):
         old.unlink(missing_ok=True)
-        for log in (log_of(old), *folder.glob(log_of(old, "*").name)):
+        for log in (log_of(old), *directory.glob(log_of(old, "*").name)):
             log.unlink(missing_ok=True)
-    for aside in folder.glob(".state*"):
+    for aside in directory.glob(".state*"):
         if aside.stat().st_mtime < time.time() - _ABANDONED_SECONDS:
             aside.unlink(missing_ok=True)
 
@@ -199,9 +199,9 @@ def _is_partial(backup: Path) -> bool:
         return False
 
 
-def _sync(folder: Path) -> None:
+def _sync(directory: Path) -> None:
     """Make the new name durable, before an older file is removed."""
-    descriptor = os.open(folder, os.O_RDONLY)
+    descriptor = os.open(directory, os.O_RDONLY)
     try:
         os.fsync(descriptor)
     finally:

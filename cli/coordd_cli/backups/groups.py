@@ -91,8 +91,8 @@ def homes(groups: tuple[GroupArchive, ...]) -> Callable[[str], str]:
 # --- saving -------------------------------------------------------------------------------------------------------------
 
 
-def save(link: Link, out: IO[bytes], folder: Path, *, stale: bool = False) -> dict[str, CoorddError]:
-    """Write the archives of a cluster and its groups into a file. Temporary files go into `folder`.
+def save(link: Link, out: IO[bytes], directory: Path, *, stale: bool = False) -> dict[str, CoorddError]:
+    """Write the archives of a cluster and its groups into a file. Temporary files go into `directory`.
     Returns why groups are missing, by name. If keys move meanwhile, they could be in none of the
     archives, so all are written anew. Raises: BusyError if keys go on moving, CoorddError,
     OSError."""
@@ -101,14 +101,14 @@ def save(link: Link, out: IO[bytes], folder: Path, *, stale: bool = False) -> di
         out.seek(0)
         out.truncate()
         with ExitStack() as stack:
-            writer = ArchiveWriter(stack.enter_context(TemporaryFile(dir=folder)))
+            writer = ArchiveWriter(stack.enter_context(TemporaryFile(dir=directory)))
             info = link.client.follow(archives.save(writer, stale=stale, whole=True))
             if before is None and info.feature_level >= AddGroup.introduced:
                 raise TimedOutError("the servers don't tell which groups there are: try again")
             known = before or Places()
             files, faults = list[IO[bytes]](), dict[str, CoorddError]()
             for group in known.with_keys:
-                file: IO[bytes] = stack.enter_context(TemporaryFile(dir=folder))
+                file: IO[bytes] = stack.enter_context(TemporaryFile(dir=directory))
                 try:
                     _save_group(link, known.groups[group.name], info.cluster, file)
                 except CoorddError as error:
@@ -148,28 +148,28 @@ def restore(link: Link, backup: Backup) -> tuple[Index, list[str]]:
     """
     now = places(link) or Places()
     own = asked(link)
-    _demand_place(backup.first.meta, now, own)
+    _require_place(backup.first.meta, now, own)
     if now.moving:
         raise ConflictError(f"the keys below {now.moving} are on their way to another cluster: try again")
     left = []
     for group in now.with_keys:
-        portions = _portions(backup, group.name, now)
+        chunks = _chunks(backup, group.name, now)
         if (its := backup.groups.get(group.name)) is not None:
             info = its.meta.info
-        elif (some := next(portions, None)) is not None:
-            info, portions = (
+        elif (some := next(chunks, None)) is not None:
+            info, chunks = (
                 replace(backup.first.meta.info, access_control=False, cluster_id=""),
-                chain([some], portions),
+                chain([some], chunks),
             )
         else:
             left.append(group.name)
             continue
         with closing(link.to_group(now.groups[group.name])) as there:
-            there.client.follow(archives.restore(info, portions))
-    portions = _portions(backup, "", now) if backup.groups or now.with_keys else backup.first.portions()
+            there.client.follow(archives.restore(info, chunks))
+    chunks = _chunks(backup, "", now) if backup.groups or now.with_keys else backup.first.chunks()
     if backup.first.meta.cluster_id not in ("", own.id):
         _bring_past(link, backup.first)
-    return link.client.follow(archives.restore(backup.first.meta.info, portions)), left
+    return link.client.follow(archives.restore(backup.first.meta.info, chunks)), left
 
 
 def _bring_past(link: Link, archive: Archive) -> None:
@@ -179,7 +179,7 @@ def _bring_past(link: Link, archive: Archive) -> None:
             link.write(command, Done)
 
 
-def _portions(backup: Backup, target: str, now: Places) -> Iterator[bytes]:
+def _chunks(backup: Backup, target: str, now: Places) -> Iterator[bytes]:
     """Yield one cluster's archive, with the keys that live here now, whichever archive has them."""
     then, present = homes(backup.first.meta.groups), homes(now.with_keys)
     for source, archive in {"": backup.first, **backup.groups}.items():
@@ -187,10 +187,10 @@ def _portions(backup: Backup, target: str, now: Places) -> Iterator[bytes]:
         def belongs(key: str, source: str = source) -> bool:
             return then(key) == source and present(key) == target
 
-        yield from archive.portions_with(belongs, others=source == target)
+        yield from archive.chunks_with(belongs, others=source == target)
 
 
-def _demand_place(meta: Meta, now: Places, own: Origin) -> None:
+def _require_place(meta: Meta, now: Places, own: Origin) -> None:
     group = next((one.name for one in now.groups.values() if meta.cluster_id and one.cluster_id == meta.cluster_id), "")
     if now.first:
         if meta.cluster_id != own.id and meta.cluster not in ("", own.name):

@@ -35,12 +35,14 @@ _BETWEEN_SECONDS = 600.0
 class LogFollower:
     """Follows the log of one cluster for one folder. Mutable."""
 
-    def __init__(self, link: Link, folder: Path, render: Renderer, first: Link | None = None, group: str = "") -> None:
+    def __init__(
+        self, link: Link, directory: Path, render: Renderer, first: Link | None = None, group: str = ""
+    ) -> None:
         """For a `group`, `link` leads there, and `first` to the cluster whose backups hold it."""
         self._link = link
         self._first = first or link
         self._group = group
-        self._folder = folder
+        self._directory = directory
         self._render = render
         self.trouble = ""
         self._own: tuple[Index, float] = (-1, 0.0)
@@ -80,14 +82,14 @@ class LogFollower:
             except (DeniedError, InvalidError):
                 raise
             except CoorddError as error:
-                if self._group or not any(exists(log_of(one)) for one in kept_in(self._folder)):
+                if self._group or not any(exists(log_of(one)) for one in kept_in(self._directory)):
                     raise
                 self._wait(f"the log can't be followed for now: {error}")
                 time.sleep(_PAUSE_SECONDS)
 
     def _own_backups(self) -> Iterator[Path]:
         """Yield the backups of this cluster and the damaged ones, newest first."""
-        for backup in reversed(kept_in(self._folder)):
+        for backup in reversed(kept_in(self._directory)):
             if self._group:
                 if (meta := group_in(backup, self._group)) is not None and meta.cluster_id == self._cluster.id:
                     yield backup
@@ -138,7 +140,7 @@ class LogFollower:
         """Make a new backup and begin a log beside it. The cluster's id is asked for first: if
         another cluster takes its place in between, the first entries show it."""
         self._cluster = asked(self._link)
-        backup, _ = save_in(self._first, self._folder)
+        backup, _ = save_in(self._first, self._directory)
         start = _start(backup, self._cluster.id, self._group)
         if start is None:
             raise InvalidError("the servers are of a version whose log can't be followed: upgrade them first")
@@ -167,9 +169,9 @@ class _Group:
 class Followers:
     """Follow the logs of a cluster and of its groups, also of those that are added later. Mutable."""
 
-    def __init__(self, link: Link, folder: Path, render: Renderer) -> None:
-        self._link, self._folder, self._render = link, folder, render
-        self._first = LogFollower(link, folder, render)
+    def __init__(self, link: Link, directory: Path, render: Renderer) -> None:
+        self._link, self._directory, self._render = link, directory, render
+        self._first = LogFollower(link, directory, render)
         self._groups: dict[str, _Group] = {}
         """By the id of their cluster."""
         self._look_at = 0.0
@@ -211,7 +213,7 @@ class Followers:
     def _begin(self, group: GroupInfo) -> None:
         link = self._link.to_group(group)
         try:
-            follower = LogFollower(link, self._folder, self._render, self._link, group.name)
+            follower = LogFollower(link, self._directory, self._render, self._link, group.name)
         except BaseException:
             link.close()
             raise

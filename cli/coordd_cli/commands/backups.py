@@ -149,10 +149,10 @@ def _restore_keys(call: Call, found: "Backup", prefix: str, *, dry_run: bool) ->
 @command
 def follow(call: Call, folder: Annotated[Path, typer.Argument(help="Where `backup save --keep` saves.")]) -> None:
     """Write each change beside the newest backup in a folder, until you end it, for `restore --at`."""
-    from coordd_cli.backups.files import demand_folder
+    from coordd_cli.backups.files import require_directory
     from coordd_cli.backups.log_follower import Followers
 
-    demand_folder(folder)
+    require_directory(folder)
     try:
         follower = Followers(call.link, folder, call.render)
         while True:

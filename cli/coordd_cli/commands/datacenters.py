@@ -50,7 +50,7 @@ from coordd_cli.files import write_new
 from coordd_cli.parsing.command_groups import noun
 
 if TYPE_CHECKING:
-    from coordd.client.request_types import Ask
+    from coordd.client.request_types import ClientRequest
 
 T = TypeVar("T")
 
@@ -249,15 +249,15 @@ def _knows(call: Call, name: str, cluster_id: str) -> bool:
     return any(one.cluster_id == cluster_id for one in found.joined)
 
 
-def _ask_there(call: Call, name: str, asked: "Ask[T]") -> T:
+def _ask_there(call: Call, name: str, asked: "ClientRequest[T]") -> T:
     """Ask the other side through the servers here. So it is known that they reach each other."""
     from coordd.client import request_types
 
-    elsewhere = replace(request_types.elsewhere(name, asked), token="")
+    remote = replace(request_types.remote(name, asked), token="")
     until = time.monotonic() + _PATIENCE_SECONDS
     while True:
         try:
-            return call.link.client.ask(elsewhere)
+            return call.link.client.ask(remote)
         except (BusyError, NoPathError, OutcomeUnknownError, TimedOutError) as error:
             if time.monotonic() > until:
                 raise NoPathError(

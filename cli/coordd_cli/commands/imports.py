@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 app = noun("Take over settings, services, keys and tokens from Consul.")
 
-FOLDER = Path("/etc/coordd")
+DIRECTORY = Path("/etc/coordd")
 KEY_FILE = "server.key"
 
 
@@ -36,7 +36,7 @@ def consul(
         list[Path] | None,
         typer.Argument(metavar="FOLDER...", help="What Consul's agent on this host reads: folders and files."),
     ] = None,
-    out: Annotated[Path, typer.Option(metavar="DIR", help="Where the files for coordd belong.")] = FOLDER,
+    out: Annotated[Path, typer.Option(metavar="DIR", help="Where the files for coordd belong.")] = DIRECTORY,
     source: Annotated[
         str,
         typer.Option(
@@ -84,7 +84,7 @@ def consul(
 def _read_state(call: Call, source: str, token_file: Path | None) -> "OldState":
     from coordd_cli.connect import tls_of
     from coordd_cli.consul.snapshot_file import from_file
-    from coordd_cli.consul.source_permissions import OldRights
+    from coordd_cli.consul.source_permissions import OldPermissions
     from coordd_cli.consul.source_state import from_http
 
     if is_file(Path(source)):
@@ -93,7 +93,7 @@ def _read_state(call: Call, source: str, token_file: Path | None) -> "OldState":
         raise UsageError(f"--from {source}: there is no such file")
     secret = _secret(token_file)
     old = from_http(source, secret, tls_of(call.settings))
-    if old.has_acl and not OldRights(old).sees_all(secret):
+    if old.has_acl and not OldPermissions(old).sees_all(secret):
         raise DeniedError("Consul leaves out what this token may not read: a token of management is needed")
     return old
 
@@ -139,11 +139,11 @@ def _import_files(
     call: Call, places: list[Path], out: Path, address: str, encoding: str, old: "OldState | None", dry_run: bool
 ) -> dict[str, list[dict[str, Any]]]:
     from coordd_cli.commands.host.validate import faults_of
-    from coordd_cli.consul.config_files import read_folders
-    from coordd_cli.consul.output_files import make_folder, new_files, next_steps, write_file
+    from coordd_cli.consul.config_files import read_directories
+    from coordd_cli.consul.output_files import make_directory, new_files, next_steps, write_file
     from coordd_cli.consul.risks import refused, risks
 
-    found = read_folders(places, encoding)
+    found = read_directories(places, encoding)
     is_server = str(found.settings.get("server")).lower() == "true"
     if not is_server and not call.resolved.servers and not dry_run:
         raise UsageError(
@@ -153,12 +153,12 @@ def _import_files(
     public_key = _own_key(out / KEY_FILE, dry_run) if is_server else ""
     converted = _convert(call, found, address, public_key)
     if not dry_run:
-        make_folder(out / str(converted.agent["services_dir"]))
+        make_directory(out / str(converted.agent["services_dir"]))
     wanted = new_files(out, converted, found.definitions)
     registered = old.registered if old is not None else {}
     leaving = [
         *refused(wanted, out, faults_of),
-        *risks(converted.agent, found.definitions, _rights(converted, old), registered),
+        *risks(converted.agent, found.definitions, _permissions(converted, old), registered),
     ]
     files = [{"file": str(one.path), "state": write_file(one, dry_run=dry_run)} for one in wanted]
     for sentence in found.left_out:
@@ -174,15 +174,15 @@ def _import_files(
     }
 
 
-def _rights(converted: "Converted", old: "OldState | None") -> "AgentTokens | None":
+def _permissions(converted: "Converted", old: "OldState | None") -> "AgentTokens | None":
     from coordd_cli.consul.risks import AgentTokens
-    from coordd_cli.consul.source_permissions import OldRights
+    from coordd_cli.consul.source_permissions import OldPermissions
 
     if old is None or not old.has_acl:
         return None
     own = converted.secrets.get("agent.token", "").strip()
     node = str(converted.agent.get("node") or socket.gethostname())
-    return AgentTokens(OldRights(old).may_write, own, node, converted.service_token)
+    return AgentTokens(OldPermissions(old).may_write, own, node, converted.service_token)
 
 
 def _convert(call: Call, found: "Found", address: str, public_key: str) -> "Converted":
@@ -192,7 +192,7 @@ def _convert(call: Call, found: "Found", address: str, public_key: str) -> "Conv
     known = list(interfaces())
     servers = tuple((one.address, one.public_key) for one in call.resolved.servers)
     host = Host(
-        socket.gethostname(), lambda text: find_address(text or address, known), public_key, servers, _read_folder
+        socket.gethostname(), lambda text: find_address(text or address, known), public_key, servers, _read_directory
     )
     try:
         return convert(found.settings, host)
@@ -200,13 +200,13 @@ def _convert(call: Call, found: "Found", address: str, public_key: str) -> "Conv
         raise UsageError(f"this host's own address is not known: {error}") from error
 
 
-def _read_folder(folder: str) -> str:
+def _read_directory(directory: str) -> str:
     """Return the texts of all files in a folder, joined. Raises: UsageError."""
     try:
-        files = sorted(one for one in Path(folder).iterdir() if is_file(one)) if folder else []
+        files = sorted(one for one in Path(directory).iterdir() if is_file(one)) if directory else []
         return "".join(f"{one.read_text(encoding='ascii').strip()}\n" for one in files).rstrip()
     except (OSError, UnicodeDecodeError) as error:
-        raise UsageError(f"the certificates in {folder} can't be read: {error}") from error
+        raise UsageError(f"the certificates in {directory} can't be read: {error}") from error
 
 
 def _own_key(path: Path, dry_run: bool) -> str:

@@ -18,7 +18,7 @@ import typer
 from coordd.errors import ConfigError, CoorddError, DeniedError, TimedOutError, TransportError
 from coordd.processes.file_access import exists, is_replaceable
 from coordd_cli.call import Call, UsageError, command
-from coordd_cli.files import demand_writable, replace_file
+from coordd_cli.files import replace_file, require_writable
 from coordd_cli.parsing.values import duration
 from coordd_cli.signals import Reload, exit_on_sigterm, reload_on_sighup
 from coordd_cli.watching.handler import growing_pause, print_patiently, run_handler
@@ -64,25 +64,25 @@ def template(
     _Run(call, targets, arguments or [], once, settle / 1000, reload).run()
 
 
-def _about_agent(call: Call, once: bool, figure: str) -> str:
+def _about_agent(call: Call, once: bool, metric: str) -> str:
     """Return one of the agent's figures. Unless `once` is given, wait for the agent."""
     from coordd.messages.client import Info, InfoRequest
 
     pause = growing_pause()
     while True:
         try:
-            figures = call.link.request(InfoRequest(), Info).figures
-            if "cluster_name" in figures:  # a server, whose cluster has the datacenter's name
-                figures = {"datacenter": figures["cluster_name"]} | figures
+            metrics = call.link.request(InfoRequest(), Info).figures
+            if "cluster_name" in metrics:  # a server, whose cluster has the datacenter's name
+                metrics = {"datacenter": metrics["cluster_name"]} | metrics
         except (TransportError, TimedOutError) as error:
             if once:
                 raise
             call.render.note(f"{error}; this will be tried again")
             time.sleep(pause.next())
         else:
-            if figure not in figures:
-                raise CoorddError(f"the agent's own {figure} is asked for, but a server is asked here")
-            return str(figures[figure])
+            if metric not in metrics:
+                raise CoorddError(f"the agent's own {metric} is asked for, but a server is asked here")
+            return str(metrics[metric])
 
 
 class _Target:
@@ -102,7 +102,7 @@ class _Target:
         self.template: ConsulTemplate | Template = self._read()
         self.path = None if target == "-" else Path(target)
         if self.path is not None:
-            demand_writable(self.path)
+            require_writable(self.path)
         self._replaceable = self.path is not None and is_replaceable(self.path)
         self._written: bytes | None = None
         """What was last written to an output that can't be read again, such as a pipe."""
@@ -254,12 +254,12 @@ def _hidden_part(views: "Latest", query: "AnyQuery") -> str:
     """Return what a query asks for, if the token may see nothing of it, or ""."""
     from coordd.messages import query as q
     from coordd_cli.watching.latest import hides_all
-    from coordd_cli.watching.remote import DistantQuery
+    from coordd_cli.watching.remote import RemoteQuery
 
     view = views.get(query)
     if view is None or not hides_all(view):
         return ""
-    match query.query if isinstance(query, DistantQuery) else query:
+    match query.query if isinstance(query, RemoteQuery) else query:
         case q.ServiceHealth(service=name):
             return f"service {name!r}"
         case q.NodeCatalog(node=name):

@@ -18,7 +18,7 @@ import typer
 from coordd.errors import ConfigError, CoorddError
 from coordd.processes.file_access import exists
 from coordd_cli.call import Call, UsageError, command
-from coordd_cli.files import demand_writable, replace_file
+from coordd_cli.files import replace_file, require_writable
 from coordd_cli.parsing import completion
 from coordd_cli.parsing.command_groups import arguments_before_separator
 from coordd_cli.render import as_json, visible
@@ -181,7 +181,7 @@ class _Watch:
 
         if self._state is None:
             return Seen()
-        demand_writable(self._state)
+        require_writable(self._state)
         if not exists(self._state):
             return Seen()
         try:

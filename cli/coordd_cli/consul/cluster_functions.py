@@ -14,8 +14,8 @@ from coordd.messages.query import CheckInfo, HealthEntry, KvPair, NodeInfo, Quer
 from coordd.messages.results import status_of
 from coordd.services.server_instances import SERVERS
 from coordd_cli.consul.go_template import TemplateError
-from coordd_cli.consul.go_values import Record, Texts, to_text
-from coordd_cli.watching.remote import AnyQuery, DistantQuery
+from coordd_cli.consul.go_values import Record, Strings, to_text
+from coordd_cli.watching.remote import AnyQuery, RemoteQuery
 from coordd_cli.watching.topology import JoinedDatacenters, ServerInstances
 
 Ask = Callable[[AnyQuery], Any]
@@ -75,7 +75,7 @@ class _Cluster:
 
     def _ask_in(self, datacenter: str | None, query: Query) -> Any:
         remote = self._remote(datacenter)
-        return self._ask(DistantQuery(remote, query) if remote else query)
+        return self._ask(RemoteQuery(remote, query) if remote else query)
 
     def _servers(self, datacenter: str | None) -> tuple[HealthEntry, ...]:
         """Return the instances of the service `consul`, which are not in the catalog."""
@@ -172,8 +172,8 @@ class _Cluster:
             Node=node.node,
             Address=node.address,
             Datacenter=self._remote(datacenter) or self._datacenter,
-            TaggedAddresses=Texts(node.tagged_addresses),
-            Meta=Texts(node.meta),
+            TaggedAddresses=Strings(node.tagged_addresses),
+            Meta=Strings(node.meta),
         )
 
 
@@ -188,7 +188,7 @@ def _service_of_node(service: ServiceDefinition) -> Record:
         ID=service.id,
         Service=service.name,
         Tags=sorted(service.tags),
-        Meta=Texts(service.meta),
+        Meta=Strings(service.meta),
         Port=service.port,
         Address=service.address,
         EnableTagOverride=service.enable_tag_override,
@@ -201,9 +201,9 @@ def _instance(entry: HealthEntry) -> Record:
         Node=node.node,
         NodeID=node.node_id,
         NodeAddress=node.address,
-        NodeTaggedAddresses=Texts(node.tagged_addresses),
-        NodeMeta=Texts(node.meta),
-        ServiceMeta=Texts(service.meta),
+        NodeTaggedAddresses=Strings(node.tagged_addresses),
+        NodeMeta=Strings(node.meta),
+        ServiceMeta=Strings(service.meta),
         Address=entry.address,
         ServiceTaggedAddresses={
             name: Record(Address=address, Port=port) for name, (address, port) in service.tagged_addresses.items()

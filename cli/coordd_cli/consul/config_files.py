@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from coordd.errors import ConfigError
-from coordd.processes.file_access import is_file, is_folder
+from coordd.processes.file_access import is_directory, is_file
 from coordd.settings.config import read_text
 from coordd.settings.hcl import read_hcl
 
@@ -73,7 +73,7 @@ class Found(NamedTuple):
     """Sentences that say what was not read."""
 
 
-def read_folders(places: Iterable[Path], encoding: str = "") -> Found:
+def read_directories(places: Iterable[Path], encoding: str = "") -> Found:
     """Read these files and folders, in this encoding if not UTF-8. Raises: ConfigError."""
     found, places = Found({}, [], []), list(places)
     for place in places:
@@ -126,11 +126,11 @@ def _read(file: Path, encoding: str) -> str:
 def _files(place: Path) -> tuple[list[Path], list[Path]]:
     """Return the files to read, and the folders below that contain such files but are not read.
     Raises: ConfigError."""
-    if not is_folder(place):
+    if not is_directory(place):
         return [place], []
     try:
         inside = sorted(place.iterdir())
-        inner = [one for one in inside if is_folder(one) and any(file.suffix in _ENDINGS for file in one.iterdir())]
+        inner = [one for one in inside if is_directory(one) and any(file.suffix in _ENDINGS for file in one.iterdir())]
         return [one for one in inside if one.suffix in _ENDINGS and is_file(one) and one.stat().st_size], inner
     except OSError as error:
         raise ConfigError(f"{place} can't be read: {(error.strerror or str(error)).lower()}") from error

@@ -25,9 +25,9 @@ from coordd_cli.consul.go_template import (
     Text,
     Value,
 )
-from coordd_cli.consul.go_values import Record, Texts, shown
+from coordd_cli.consul.go_values import Record, Strings, shown
 
-_MOST_STEPS = 1_000_000
+_MAX_STEPS = 1_000_000
 """Most turns of all loops together, so that no template runs for ever."""
 
 _Scopes = list[dict[str, Any]]
@@ -122,8 +122,8 @@ class Evaluation:
         for key, value in items:
             is_empty = False
             self._steps += 1
-            if self._steps > _MOST_STEPS:
-                raise TemplateError(f"line {node.head.line}: the loops have more than {_MOST_STEPS} turns")
+            if self._steps > _MAX_STEPS:
+                raise TemplateError(f"line {node.head.line}: the loops have more than {_MAX_STEPS} turns")
             scope = dict(zip(names, (key, value) if len(names) > 1 else (value,), strict=False))
             try:
                 self._nodes(node.body, value, [*scopes, scope], out)
@@ -201,7 +201,7 @@ def _field(value: Any, name: str) -> Any:
         return None
     if isinstance(value, Record) and name not in value:
         raise LookupError(f"there is no field {name}; there are {', '.join(value)}")
-    if isinstance(value, Texts):
+    if isinstance(value, Strings):
         return value.get(name, "")
     if isinstance(value, Mapping):
         return value.get(name)

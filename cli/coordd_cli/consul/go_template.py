@@ -182,13 +182,13 @@ class _Parser:
             name = str(_literal(self._take().value)) if first == "template" else first
             return [TemplateCall(line, name, self._pipe() if self._tokens else None)]
         action = self._statement()
-        self._demand_end()
+        self._require_end()
         return [action]
 
     def _block(self, kind: str) -> Block:
         line = self._line
         head = self._statement()
-        self._demand_end()
+        self._require_end()
         self._loops += kind == "range"
         body, end = self._body()
         self._loops -= kind == "range"
@@ -263,7 +263,7 @@ class _Parser:
             raise self._error("something is missing")
         return self._tokens.pop(0)
 
-    def _demand_end(self) -> None:
+    def _require_end(self) -> None:
         if self._tokens:
             raise self._error(f"{self._tokens[0].value} stands at a wrong place")
 

@@ -17,7 +17,7 @@ class Record(dict[str, Any]):
     """A Go structure. It has all its fields, so a missing one is an error."""
 
 
-class Texts(dict[str, str]):
+class Strings(dict[str, str]):
     """A Go map of strings. A missing key has the value ""."""
 
 

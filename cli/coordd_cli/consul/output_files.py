@@ -27,11 +27,13 @@ class NewFile(NamedTuple):
     mode: int
 
 
-def new_files(folder: Path, converted: Converted, definitions: Iterable[Definitions]) -> list[NewFile]:
-    files = [NewFile(folder / "agent.toml", _toml(converted.agent), _FOR_ALL)]
+def new_files(directory: Path, converted: Converted, definitions: Iterable[Definitions]) -> list[NewFile]:
+    files = [NewFile(directory / "agent.toml", _toml(converted.agent), _FOR_ALL)]
     if converted.server is not None:
-        files.append(NewFile(folder / "server.toml", _toml(converted.server), _FOR_ALL))
-    files += [NewFile(folder / name, f"{text}\n" if text else "", _SECRET) for name, text in converted.secrets.items()]
+        files.append(NewFile(directory / "server.toml", _toml(converted.server), _FOR_ALL))
+    files += [
+        NewFile(directory / name, f"{text}\n" if text else "", _SECRET) for name, text in converted.secrets.items()
+    ]
     names: set[str] = set()
     for one in definitions:
         text = one.written(converted.service_token)
@@ -40,7 +42,7 @@ def new_files(folder: Path, converted: Converted, definitions: Iterable[Definiti
             name = f"{one.file.parent.name}-{name}"
         names.add(name)
         # A definition may have a token in it.
-        files.append(NewFile(folder / "services.d" / name, text, _SECRET))
+        files.append(NewFile(directory / "services.d" / name, text, _SECRET))
     return files
 
 
@@ -50,7 +52,7 @@ def _toml(values: Mapping[str, object]) -> str:
     )
 
 
-def make_folder(path: Path) -> None:
+def make_directory(path: Path) -> None:
     """Make a folder, unless it exists. Raises: ConfigError."""
     try:
         path.mkdir(parents=True, exist_ok=True)

@@ -39,18 +39,18 @@ class AgentTokens(NamedTuple):
 def risks(
     agent: Mapping[str, Any],
     definitions: Sequence[Definitions],
-    rights: AgentTokens | None,
+    permissions: AgentTokens | None,
     registered: Mapping[str, str],
 ) -> Iterator[Risk]:
     """Yield services that could not be registered, whose checks would fail, or that no file
     defines. `registered` has those at Consul's agent, by id."""
     scripts = "checks" in agent and agent["checks"].get("scripts", "off") != "off"
-    if rights and rights.may_write(rights.own, "node", rights.node) is False:
-        yield Risk("all of this host", "agent.toml", f"its token may not register the node {rights.node}")
+    if permissions and permissions.may_write(permissions.own, "node", permissions.node) is False:
+        yield Risk("all of this host", "agent.toml", f"its token may not register the node {permissions.node}")
     for one in definitions:
         for instance in one.instances():
             name = instance.name or "all of this host"
-            yield from (Risk(name, one.file.name, reason) for reason in _reasons(instance, scripts, rights))
+            yield from (Risk(name, one.file.name, reason) for reason in _reasons(instance, scripts, permissions))
     defined = {instance.id for one in definitions for instance in one.instances()}
     for name in sorted({name for id_, name in registered.items() if id_ not in defined}):
         yield Risk(name, "", "no file defines it: whoever has registered it over HTTP has to do so again")
@@ -59,14 +59,14 @@ def risks(
             yield Risk("the HTTPS API", "agent.toml", f"{path}: {fault}")
 
 
-def refused(files: Iterable[NewFile], folder: Path, faults_of: Callable[[Path], list[str]]) -> Iterator[Risk]:
-    """Yield what the new agent would refuse in these files, which are meant for `folder`.
+def refused(files: Iterable[NewFile], directory: Path, faults_of: Callable[[Path], list[str]]) -> Iterator[Risk]:
+    """Yield what the new agent would refuse in these files, which are meant for `directory`.
     `faults_of` has the agent check them in a temporary one."""
     with TemporaryDirectory() as name:
         aside = Path(name)
         (aside / "services.d").mkdir()
         for one in files:
-            (aside / one.path.relative_to(folder)).write_text(one.content, encoding="utf-8")
+            (aside / one.path.relative_to(directory)).write_text(one.content, encoding="utf-8")
         for fault in faults_of(aside / "agent.toml"):
             its_own, _, of_file = fault.partition(f"{aside}/")
             file, _, reason = ("agent.toml", "", its_own) if its_own else of_file.partition(": ")
@@ -74,7 +74,7 @@ def refused(files: Iterable[NewFile], folder: Path, faults_of: Callable[[Path], 
             yield Risk(service, Path(file).name, reason.replace(f"{aside}/", ""))
 
 
-def _reasons(instance: Instance, scripts: bool, rights: AgentTokens | None) -> Iterator[str]:
+def _reasons(instance: Instance, scripts: bool, permissions: AgentTokens | None) -> Iterator[str]:
     for program in instance.programs:
         if not scripts:
             yield f'a check runs {program}, and `checks.scripts` is "off": set it to "files" in agent.toml'
@@ -82,10 +82,10 @@ def _reasons(instance: Instance, scripts: bool, rights: AgentTokens | None) -> I
             yield f"a check looks into a container by {_DOCKER}: {fault}"
         elif program != "docker" and (fault := _not_runnable(program)):
             yield f"a check runs {program}: {fault}"
-    if rights and instance.name:
+    if permissions and instance.name:
         # If a service's own token may not register it, the agent's token is tried.
-        secrets = (instance.token or rights.services or rights.own, rights.own)
-        if all(rights.may_write(secret, "service", instance.name) is False for secret in secrets):
+        secrets = (instance.token or permissions.services or permissions.own, permissions.own)
+        if all(permissions.may_write(secret, "service", instance.name) is False for secret in secrets):
             yield "no token that the agent has may register it: service:write is missing"
 
 
@@ -104,9 +104,9 @@ def _unreadable(path: Path, wanted: int = stat.S_IRUSR) -> str:
     except KeyError:  # the user does not exist yet, and owns no file
         uid, groups = -1, set()
     try:
-        for folder in reversed(path.parents):
-            if not _allows(folder.stat(), uid, groups, stat.S_IXUSR):
-                return f"the user {SERVICE_USER} may not enter {folder}"
+        for directory in reversed(path.parents):
+            if not _allows(directory.stat(), uid, groups, stat.S_IXUSR):
+                return f"the user {SERVICE_USER} may not enter {directory}"
         return "" if _allows(path.stat(), uid, groups, wanted) else f"the user {SERVICE_USER} may not use it"
     except FileNotFoundError:
         return "there is no such file"

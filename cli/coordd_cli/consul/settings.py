@@ -50,7 +50,7 @@ def _not(value: Any) -> bool:
     return not _yes(value)
 
 
-def _texts(value: Any) -> dict[str, str]:
+def _strings(value: Any) -> dict[str, str]:
     return {str(key): str(one) for key, one in dict(value).items()}
 
 
@@ -68,23 +68,23 @@ def _number(value: Any) -> int:
 
 def _connections(value: Any) -> Any:
     """Convert a limit of connections. In Consul 0 means no limit."""
-    most = 1_000_000
-    return _within(1, most)(value) if _number(value) else Adapted(most, "0 is no limit for Consul")
+    maximum = 1_000_000
+    return _within(1, maximum)(value) if _number(value) else Adapted(maximum, "0 is no limit for Consul")
 
 
-def _within(least: int, most: int) -> Callable[[Any], Any]:
+def _within(minimum: int, maximum: int) -> Callable[[Any], Any]:
     def convert(value: Any) -> Any:
         number = _number(value)
-        fitted = min(max(number, least), most)
-        return number if fitted == number else Adapted(fitted, f"{number} is out of range: from {least} to {most}")
+        fitted = min(max(number, minimum), maximum)
+        return number if fitted == number else Adapted(fitted, f"{number} is out of range: from {minimum} to {maximum}")
 
     return convert
 
 
-def _time(unit: str, least: int, most: int) -> Callable[[Any], Any]:
+def _time(unit: str, minimum: int, maximum: int) -> Callable[[Any], Any]:
     """Make a function that converts a duration such as `1m30s` to a whole number of this unit."""
     size = parse_duration(f"1{unit}")
-    return lambda value: _within(least, most)(round(parse_duration(str(value)) / size))
+    return lambda value: _within(minimum, maximum)(round(parse_duration(str(value)) / size))
 
 
 def _ttls(value: Any) -> list[dict[str, Any]]:
@@ -108,8 +108,8 @@ SETTINGS: tuple[Setting, ...] = (
     # the node
     Setting("node_name", "agent.node", convert=lambda value: _node(value)),
     Setting("node_id disable_host_node_id", note="nothing to do: an agent draws an id of its own, and keeps it"),
-    Setting("node_meta", "agent.meta", convert=_texts),
-    Setting("tagged_addresses", "agent.tagged_addresses", convert=_texts),
+    Setting("node_meta", "agent.meta", convert=_strings),
+    Setting("tagged_addresses", "agent.tagged_addresses", convert=_strings),
     Setting("locality.region", "agent.region", convert=str),
     Setting("locality.zone", "agent.zone", convert=str),
     Setting("advertise_addr bind_addr advertise_addr_ipv4 advertise_addr_ipv6", "agent.address"),

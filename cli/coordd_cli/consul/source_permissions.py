@@ -13,7 +13,7 @@ from coordd.messages.acl import Grants, NodeIdentity, ServiceIdentity, Templated
 from coordd_cli.consul.source_state import Document, OldState
 
 
-class OldRights:
+class OldPermissions:
     def __init__(self, state: OldState) -> None:
         self._state = state
         self._policies = {one["ID"]: one for one in state.policies}
@@ -57,15 +57,15 @@ class OldRights:
     def authorizer(self, token: Document) -> Authorizer:
         owners = [token, *(self._roles[one["ID"]] for one in token.get("Roles") or () if one["ID"] in self._roles)]
         grants = [self.grants(one) for one in owners]
-        texts = [rules for one in grants for _, rules in identity_rules(one)]
+        strings = [rules for one in grants for _, rules in identity_rules(one)]
         known = {one["Name"]: one for one in self._state.policies if self.is_here(one)}
         for name in {name for one in grants for name in one.policies}:
             if found := builtin(name):
-                texts.append(found.rules)
+                strings.append(found.rules)
             elif name in known:
-                texts.append(_rules(known[name]))
+                strings.append(_rules(known[name]))
         default: Literal["allow", "deny"] = "allow" if self._state.acl_default == "allow" else "deny"
-        return Authorizer([parse_rules(text) for text in texts], default=default)
+        return Authorizer([parse_rules(text) for text in strings], default=default)
 
     def may_write(self, secret: str, resource: Literal["node", "service"], name: str) -> bool | None:
         """Return whether the token with this secret may write a node or a service, or None if there

@@ -23,12 +23,12 @@ from typing import Any
 from coordd.expressions.patterns import compile_pattern
 from coordd_cli.consul.go_values import JsonNumber, quoted, shown, to_bytes, to_json, to_text
 
-pattern = partial(compile_pattern, most_seconds=2.0)
+pattern = partial(compile_pattern, max_seconds=2.0)
 """Compiles a regular expression, which may take long: users write templates for themselves. Raises:
 InvalidError."""
 
 
-def _texts(value: Any) -> list[str]:
+def _strings(value: Any) -> list[str]:
     if isinstance(value, list | tuple | range):
         return [shown(one) for one in value if one is not None]
     return [] if value is None else [shown(value)]
@@ -75,8 +75,8 @@ def _shortened(length: int, text: str) -> str:
     )
 
 
-def _split(between: str, text: str, most: int = -1) -> dict[str, str]:
-    parts = [] if not most else text.split(between, max(most, 0) - 1) if between else list(text)
+def _split(between: str, text: str, maximum: int = -1) -> dict[str, str]:
+    parts = [] if not maximum else text.split(between, max(maximum, 0) - 1) if between else list(text)
     return {f"_{number}": part for number, part in enumerate(parts)}
 
 
@@ -151,7 +151,7 @@ def _chunks(size: int, values: Sequence[Any]) -> list[Sequence[Any]]:
     return [values[at : at + size] for at in range(0, len(values), size)]
 
 
-def _folder(path: str) -> str:
+def _directory(path: str) -> str:
     return _clean(path[: path.rfind("/") + 1])
 
 
@@ -203,12 +203,12 @@ _FUNCTIONS: Mapping[str, Callable[..., Any]] = {
     "replace": lambda old, new, text: text.replace(old, new),
     "plural": lambda one, many, count: one if count == 1 else many,
     "toString": shown,
-    "toStrings": _texts,
-    "join": lambda between, values: between.join(_texts(values)),
+    "toStrings": _strings,
+    "join": lambda between, values: between.join(_strings(values)),
     "split": lambda between, text: _split(between, text),
     "splitn": lambda between, most, text: _split(between, text, most),
     "splitList": lambda between, text: text.split(between) if between else list(text),
-    "sortAlpha": lambda values: sorted(_texts(values), key=to_bytes),
+    "sortAlpha": lambda values: sorted(_strings(values), key=to_bytes),
     "b64enc": lambda text: base64.b64encode(to_bytes(text)).decode(),
     "b64dec": lambda text: to_text(base64.b64decode(text, validate=True)),
     "b32enc": lambda text: base64.b32encode(to_bytes(text)).decode(),
@@ -302,7 +302,7 @@ _FUNCTIONS: Mapping[str, Callable[..., Any]] = {
         r"\$(?:\{(\w+)\}|(\w+))", lambda found: os.environ.get(found[1] or found[2], ""), text
     ),
     "base": _file_name,
-    "dir": _folder,
+    "dir": _directory,
     "clean": _clean,
     "ext": _ending,
     "isAbs": lambda path: path.startswith("/"),

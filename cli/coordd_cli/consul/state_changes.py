@@ -21,7 +21,7 @@ from coordd.messages.durations import format_duration
 from coordd.messages.prepared_query import PreparedQuery, PutPreparedQuery
 from coordd.messages.query import CatalogEntry, PolicyInfo, TokenInfo
 from coordd.services.service import SERVICE, Described, describe
-from coordd_cli.consul.source_permissions import OldRights
+from coordd_cli.consul.source_permissions import OldPermissions
 from coordd_cli.consul.source_state import HIDDEN, Document, Key, OldState
 
 
@@ -70,7 +70,7 @@ def _keys(old: OldState, present: Present) -> _Rows:
 
 
 def _policies(old: OldState, present: Present) -> _Rows:
-    rights = OldRights(old)
+    permissions = OldPermissions(old)
     for one in old.policies:
         if builtin(one["ID"]):
             continue
@@ -81,7 +81,7 @@ def _policies(old: OldState, present: Present) -> _Rows:
             continue
         datacenters = tuple(one.get("Datacenters") or ())
         command = AclSetPolicy(
-            one["ID"], one["Name"], rules, one["Rules"], one["Description"], datacenters, rights.is_here(one)
+            one["ID"], one["Name"], rules, one["Rules"], one["Description"], datacenters, permissions.is_here(one)
         )
         known = present.policies.get(one["ID"])
         same = known and (known.name, known.rules, known.description, known.datacenters) == (
@@ -94,9 +94,9 @@ def _policies(old: OldState, present: Present) -> _Rows:
 
 
 def _roles(old: OldState, present: Present) -> _Rows:
-    rights = OldRights(old)
+    permissions = OldPermissions(old)
     for one in old.roles:
-        command = AclSetRole(one["ID"], one["Name"], one["Description"], rights.grants(one))
+        command = AclSetRole(one["ID"], one["Name"], one["Description"], permissions.grants(one))
         known = present.roles.get(one["ID"])
         same = known and (known.name, known.description, known.grants) == (
             command.name,
@@ -107,7 +107,7 @@ def _roles(old: OldState, present: Present) -> _Rows:
 
 
 def _tokens(old: OldState, present: Present) -> _Rows:
-    rights = OldRights(old)
+    permissions = OldPermissions(old)
     for one in old.tokens:
         accessor = ANONYMOUS if one["AccessorID"] == ANONYMOUS_ID else one["AccessorID"]
         shown = f"{accessor} {one['Description']}".rstrip()
@@ -120,7 +120,7 @@ def _tokens(old: OldState, present: Present) -> _Rows:
         if one["SecretID"] == HIDDEN:
             yield shown, "its secret is hidden: ask Consul with a token that may write ACLs", None
             continue
-        grants, roles = rights.grants(one), tuple(role["ID"] for role in one.get("Roles") or ())
+        grants, roles = permissions.grants(one), tuple(role["ID"] for role in one.get("Roles") or ())
         if accessor == ANONYMOUS and accessor not in present.tokens and not (grants.policies or roles):
             continue  # the anonymous token without rights exists in every cluster
         known = present.tokens.get(accessor)
@@ -129,7 +129,7 @@ def _tokens(old: OldState, present: Present) -> _Rows:
             continue
         secret, key = one["SecretID"], present.sealing_key
         is_new = known is None and accessor != ANONYMOUS
-        may_manage = rights.authorizer(one).allows("acl", "", "write")
+        may_manage = permissions.authorizer(one).allows("acl", "", "write")
         yield (
             shown,
             AclSetToken(

@@ -25,7 +25,7 @@ from coordd_cli.consul.go_toml import to_toml
 from coordd_cli.consul.go_values import (
     JsonNumber,
     Record,
-    Texts,
+    Strings,
     format_values,
     go_time,
     printed,
@@ -55,7 +55,7 @@ class _Functions(dict[str, Callable[..., Any]]):
         raise LookupError(f"there is no function {name} here: {_why_missing(name)}")
 
 
-def demand_known(used: Mapping[str, int]) -> None:
+def require_known(used: Mapping[str, int]) -> None:
     """Raise TemplateError if a template uses a function that consul-template does not have either.
     `used` holds the line of each function's first use."""
     known = {"and", "or", "executeTemplate", *functions(lambda query: None, str, str.encode)}
@@ -129,12 +129,12 @@ def _exploded(pairs: Iterable[tuple[str, Any]]) -> dict[str, Any]:
     """Turn keys such as `a/b` into nested maps."""
     found: dict[str, Any] = {}
     for key, value in pairs:
-        *folders, name = key.split("/")
+        *directories, name = key.split("/")
         inner = found
-        for folder in folders:
-            inner = inner.setdefault(folder, {})
+        for directory in directories:
+            inner = inner.setdefault(directory, {})
             if not isinstance(inner, dict):
-                raise ValueError(f"{key} can't be below {folder}, which has a value")
+                raise ValueError(f"{key} can't be below {directory}, which has a value")
         if name:
             inner[name] = value
     return found
@@ -194,7 +194,7 @@ def _equal(first: Any, *others: Any) -> bool:
 def _index(value: Any, *keys: Any) -> Any:
     for key in keys:
         if isinstance(value, Mapping):
-            value = value.get(key, "" if isinstance(value, Texts) else None)
+            value = value.get(key, "" if isinstance(value, Strings) else None)
         elif not 0 <= key < len(value):
             raise IndexError(f"there is no item {key}: there are {len(value)}")
         else:
@@ -289,9 +289,9 @@ def _split(between: str, text: str) -> list[str]:
     return text.split(between) if between and text else list(text)
 
 
-def _split_to_map(between: str, inside: str, text: str) -> Texts:
+def _split_to_map(between: str, inside: str, text: str) -> Strings:
     pairs = (one.partition(inside) for one in _split(between, text))
-    return Texts({key: value for key, sign, value in pairs if sign})
+    return Strings({key: value for key, sign, value in pairs if sign})
 
 
 def _title(text: str) -> str:

@@ -37,7 +37,7 @@ from coordd.messages.query import (
 from coordd.processes.file_access import exists
 from coordd.settings.config import read_toml
 from coordd_cli.connect import Link
-from coordd_cli.consul.source_permissions import OldRights
+from coordd_cli.consul.source_permissions import OldPermissions
 from coordd_cli.consul.source_state import Document, Key, OldState
 from coordd_cli.consul.state_changes import KINDS, Change, Present, changes
 from coordd_cli.settings import Resolved, default_agent_socket
@@ -48,13 +48,13 @@ _BEGINNING_S, _PAUSE_S = 60.0, 0.1
 """How long and how often to try: a new cluster takes these commands after a moment."""
 
 
-def target(resolved: Resolved, folder: Path) -> Resolved:
+def target(resolved: Resolved, directory: Path) -> Resolved:
     """Return the settings for the cluster to write to: what the user has named, or else this host's
-    agent, or the server in `folder`/server.toml. CONSUL_HTTP_ADDR names the old cluster here."""
+    agent, or the server in `directory`/server.toml. CONSUL_HTTP_ADDR names the old cluster here."""
     if resolved.source("http") == "CONSUL_HTTP_ADDR":
         resolved = replace(resolved, settings=replace(resolved.settings, http=""))
     named = resolved.direct or resolved.over_http or resolved.settings.agent is not None
-    file = folder / "server.toml"
+    file = directory / "server.toml"
     if named or exists(default_agent_socket(os.environ)) or not exists(file):
         return resolved
     values = read_toml(file)
@@ -68,7 +68,7 @@ def target(resolved: Resolved, folder: Path) -> Resolved:
 def transfer(old: OldState, resolved: Resolved, secret: str, *, dry_run: bool) -> Iterator[Change]:
     """Write the state, and yield what became of each thing. `secret` is Consul's token. Raises:
     CoorddError."""
-    manager = OldRights(old).manager(secret) if old.has_acl else None
+    manager = OldPermissions(old).manager(secret) if old.has_acl else None
     try:
         link, own = _open(old, resolved, manager, dry_run)
     except (TransportError, TimedOutError, NoLeaderError):

@@ -81,10 +81,12 @@ class Stage:
 
     def add_servers(self, *names: str) -> list[LocalServer]:
         hosts = {name: self.folder / name for name in names}
-        for folder in hosts.values():
-            folder.mkdir()
-        self.run_all(*(("keys", "generate", "--out", str(folder / "key")) for folder in hosts.values()))
-        added = [LocalServer(folder, name, (self._ports.pop(), self._ports.pop())) for name, folder in hosts.items()]
+        for directory in hosts.values():
+            directory.mkdir()
+        self.run_all(*(("keys", "generate", "--out", str(directory / "key")) for directory in hosts.values()))
+        added = [
+            LocalServer(directory, name, (self._ports.pop(), self._ports.pop())) for name, directory in hosts.items()
+        ]
         self.servers |= {one.name: one for one in added}
         return added
 

@@ -20,20 +20,20 @@ from coordd_cli.files import write_new
 RETRY_SECONDS = 0.05
 
 
-def agent_token_file(folder: Path) -> Path:
-    return folder / "agent.token"
+def agent_token_file(directory: Path) -> Path:
+    return directory / "agent.token"
 
 
-def dns_token_file(folder: Path) -> Path:
+def dns_token_file(directory: Path) -> Path:
     """Return the agent's token file for DNS. It is empty: DNS shows what is public."""
-    return folder / "dns.token"
+    return directory / "dns.token"
 
 
-def locked_out(folder: Path) -> ConfigError:
+def locked_out(directory: Path) -> ConfigError:
     """Return the error for a cluster that was started without --acl, and in which `acl bootstrap`
     was run."""
     return ConfigError(
-        f"access control is on in {folder}, and its agent has no token: start it once with --acl and a management token"
+        f"access control is on in {directory}, and its agent has no token: start it once with --acl and a management token"
         " (--token-file FILE, or COORD_TOKEN), which makes one"
     )
 
@@ -43,14 +43,14 @@ def begin(server: LocalServer, node: str, datacenter: str, management: str, toke
     already. `management` is the secret of the first management token; if it is empty, `acl
     bootstrap` makes that token. `token` is the caller's, for a cluster that has access control
     already. Raises: CoorddError."""
-    folder = server.folder
-    file = agent_token_file(folder)
+    directory = server.directory
+    file = agent_token_file(directory)
     if exists(file):
         return
     secret = secrets.token_urlsafe(24)
-    rights = Grants((AGENT,), nodes=(NodeIdentity(node, datacenter),))
+    permissions = Grants((AGENT,), nodes=(NodeIdentity(node, datacenter),))
     commands: list[Command] = [
-        AclSetToken(str(uuid.uuid4()), hash_of(secret), f"The agent of node {node}", grants=rights, method=AGENT),
+        AclSetToken(str(uuid.uuid4()), hash_of(secret), f"The agent of node {node}", grants=permissions, method=AGENT),
         first_token(str(uuid.uuid4()), management, "Initial Management Token") if management else AclConfigure("deny"),
     ]
     with Client([server.address], token=token, timeout=READY_SECONDS, name="coordctl dev") as client:
@@ -58,8 +58,8 @@ def begin(server: LocalServer, node: str, datacenter: str, management: str, toke
             for command in commands:
                 _write(client, command)
         except DeniedError as error:
-            raise locked_out(folder) from error
-    dns_token_file(folder).touch(0o600)
+            raise locked_out(directory) from error
+    dns_token_file(directory).touch(0o600)
     write_new(file, f"{secret}\n".encode())
 
 

@@ -89,10 +89,10 @@ def run(render: Renderer, options: DevOptions, verbose: bool) -> None:
     """Run server and agent until a signal comes. Raises: ProcessError if one ends, ConfigError."""
     _check("--datacenter", options.datacenter, NAME)
     _check("--domain", options.domain, FQDN)
-    with _folder(options.data_dir) as folder, handled((signal.SIGINT, signal.SIGTERM, signal.SIGHUP), _stop):
+    with _directory(options.data_dir) as directory, handled((signal.SIGINT, signal.SIGTERM, signal.SIGHUP), _stop):
         running: list[LocalProgram] = []
         try:
-            place = _start_both(folder, options, running)
+            place = _start_both(directory, options, running)
             _announce(render, place, options)
             _stay(running, verbose)
         except _EndError:
@@ -101,13 +101,13 @@ def run(render: Renderer, options: DevOptions, verbose: bool) -> None:
             _end(running)
 
 
-def _start_both(folder: Path, options: DevOptions, running: list[LocalProgram]) -> _Place:
+def _start_both(directory: Path, options: DevOptions, running: list[LocalProgram]) -> _Place:
     """Start both, on other ports up to five times if another program takes one meanwhile."""
-    new = not exists(folder / "server.toml")
+    new = not exists(directory / "server.toml")
     tries = 0
     while True:
         tries += 1
-        place = _place(folder, options)
+        place = _place(directory, options)
         try:
             _start_at(place, options, running)
             return place
@@ -123,7 +123,7 @@ def _start_both(folder: Path, options: DevOptions, running: list[LocalProgram]) 
             if not (taken and choice) or tries == _PORT_TRIES:
                 raise
             if "server" in taken:
-                _forget_server(folder)
+                _forget_server(directory)
             running.clear()
 
 
@@ -145,12 +145,12 @@ def _start_at(place: _Place, options: DevOptions, running: list[LocalProgram]) -
     _wait_for_node(place, running)
 
 
-def _forget_server(folder: Path) -> None:
+def _forget_server(directory: Path) -> None:
     """Delete the files of a server that has never run. Its configuration would keep the ports that
     are taken."""
-    shutil.rmtree(folder / "server", ignore_errors=True)
+    shutil.rmtree(directory / "server", ignore_errors=True)
     for name in ("server.toml", "server.key"):
-        (folder / name).unlink()
+        (directory / name).unlink()
 
 
 def _check(option: str, text: str, form: Form) -> None:
@@ -158,9 +158,9 @@ def _check(option: str, text: str, form: Form) -> None:
         raise ConfigError(f"option {option} = {text!r}: must be {form.text} ({fault})")
 
 
-def _place(folder: Path, options: DevOptions) -> _Place:
+def _place(directory: Path, options: DevOptions) -> _Place:
     """Choose ports and key. A used folder keeps them, because the cluster's members know them."""
-    key_file, known = folder / "server.key", folder / "server.toml"
+    key_file, known = directory / "server.key", directory / "server.toml"
     if exists(key_file) and exists(known):
         before = read_toml(known)
         raft = _kept_port(before, "raft", options.raft_port, known)
@@ -176,10 +176,10 @@ def _place(folder: Path, options: DevOptions) -> _Place:
     if etcd is None:
         etcd = free_ports(1, [ETCD_PORT])[0] if _has_protobuf() else 0
     host = "127.0.0.1" if loopback() == "127.0.0.1" else "[::1]"
-    node = _node(folder, options.domain)
+    node = _node(directory, options.domain)
     # The server has the node's name: DNS tells the names of servers, and in Consul servers are nodes.
-    server = LocalServer(folder, _kept(folder, "name", node), (raft, client), host, shared=True)
-    return _Place(folder, server, LocalAgent(folder, node, (dns, http), host, shared=True), etcd)
+    server = LocalServer(directory, _kept(directory, "name", node), (raft, client), host, shared=True)
+    return _Place(directory, server, LocalAgent(directory, node, (dns, http), host, shared=True), etcd)
 
 
 def _has_protobuf() -> bool:
@@ -194,19 +194,19 @@ def _kept_port(before: Mapping[str, Any], kind: str, wanted: int, file: Path) ->
     return port
 
 
-def _node(folder: Path, domain: str) -> str:
+def _node(directory: Path, domain: str) -> str:
     """Return the name of the agent's node. A folder that was used before keeps it, because its
     tokens are for that name. With --domain consul it is the host's, as with `consul agent -dev`."""
-    if exists(known := folder / "agent.toml"):
+    if exists(known := directory / "agent.toml"):
         return str(read_toml(known)["node"])
     host = socket.gethostname()
     return host if domain == _CONSUL_DOMAIN and NAME.find_fault(host) is None else NODE
 
 
-def _kept(folder: Path, setting: str, otherwise: str) -> str:
+def _kept(directory: Path, setting: str, otherwise: str) -> str:
     """Return a setting of the server. A folder that was used before keeps it, because its data
     contain it."""
-    known = folder / "server.toml"
+    known = directory / "server.toml"
     return str(read_toml(known)[setting]) if exists(known) else otherwise
 
 
@@ -305,7 +305,7 @@ def _end(running: list[LocalProgram]) -> None:
 
 
 @contextmanager
-def _folder(named: Path | None) -> Iterator[Path]:
+def _directory(named: Path | None) -> Iterator[Path]:
     if named is not None:
         try:
             named.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -313,11 +313,11 @@ def _folder(named: Path | None) -> Iterator[Path]:
             raise ConfigError(f"option --data-dir {named}: can't be made: {error.strerror}") from error
         yield named.absolute()
         return
-    folder = Path(tempfile.mkdtemp(prefix="coordd-dev-"))
+    directory = Path(tempfile.mkdtemp(prefix="coordd-dev-"))
     try:
-        yield folder
+        yield directory
     finally:
-        shutil.rmtree(folder, ignore_errors=True)
+        shutil.rmtree(directory, ignore_errors=True)
 
 
 def _stop(number: int, frame: FrameType | None) -> None:

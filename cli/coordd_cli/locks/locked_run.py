@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 import typer
 
-from coordd.backoff import Pause
+from coordd.backoff import Backoff
 from coordd.client._sync.once import done_turns, mark_done
 from coordd.errors import CoorddError, LockLostError
 from coordd.messages.query import ListLocks, ListSessions, LockInfo, Locks, Sessions
@@ -29,7 +29,7 @@ GRACE_SHARE = 0.15
 LONGEST_GRACE_SECONDS = 2.0
 """The time between SIGTERM and SIGKILL is `GRACE_SHARE` of the TTL, but not longer than this. It
 ends before somebody else can get the lock."""
-_LEAST_RELEASE_SECONDS = 0.5
+_MIN_RELEASE_SECONDS = 0.5
 _SILENT_SECONDS = 2.0
 _LONGEST_SILENCE_SECONDS = 60.0
 """The queue is looked at after `_SILENT_SECONDS`, and then after pauses that double up to this."""
@@ -105,7 +105,7 @@ def _run_and_release(call: Call, held: "Lock", supervisor: Supervisor, once: str
 def _give_back(call: Call, held: "Lock") -> None:
     """Release the lock, and try for no longer than the TTL, after which it is free anyway."""
     client = call.link.client
-    client.timeout = max(_LEAST_RELEASE_SECONDS, min(client.timeout, held.left))
+    client.timeout = max(_MIN_RELEASE_SECONDS, min(client.timeout, held.left))
     with contextlib.suppress(CoorddError):
         held.release()
 
@@ -116,7 +116,7 @@ def _explained(call: Call, held: "Lock") -> Iterator[None]:
     over = threading.Event()
 
     def tell() -> None:
-        told, pause = "", Pause(_SILENT_SECONDS, _LONGEST_SILENCE_SECONDS)
+        told, pause = "", Backoff(_SILENT_SECONDS, _LONGEST_SILENCE_SECONDS)
         while not over.wait(pause.next()):
             with contextlib.suppress(CoorddError):
                 sentence = _queue_sentence(call, held)

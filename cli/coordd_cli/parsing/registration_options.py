@@ -55,7 +55,7 @@ def _option(prefix: str, field: Field, metavar: str = "") -> inspect.Parameter:
     elif setting.choices:
         words["metavar"] = "|".join(setting.choices)
     elif kind is int:
-        words |= {"min": setting.least, "max": setting.most}
+        words |= {"min": setting.minimum, "max": setting.maximum}
     if metavar and kind is not bool:
         words["metavar"] = metavar
     annotation = Annotated[kind, typer.Option(flag(field), **words)]

@@ -31,9 +31,9 @@ def duration(help: str, *names: str, default: str | bool = False) -> Any:
     return typer.Option(*names, parser=milliseconds, metavar="DURATION", show_default=default, help=help)
 
 
-def pairs(texts: Iterable[str]) -> dict[str, str]:
+def pairs(strings: Iterable[str]) -> dict[str, str]:
     result = {}
-    for text in texts:
+    for text in strings:
         key, equals, value = text.partition("=")
         if not equals or not key:
             raise typer.BadParameter(f"{text!r} is not KEY=VALUE")

@@ -11,7 +11,7 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 
-from coordd.backoff import Pause
+from coordd.backoff import Backoff
 from coordd.errors import CoorddError
 from coordd.processes.children import how_ended
 from coordd_cli.call import UsageError
@@ -23,9 +23,9 @@ _GRACE_SECONDS = 5.0
 """Time between SIGTERM and SIGKILL."""
 
 
-def growing_pause() -> Pause:
+def growing_pause() -> Backoff:
     """Return the pause between tries of something that fails, which grows from a second to a minute."""
-    return Pause(_FIRST_PAUSE_SECONDS, _LONGEST_PAUSE_SECONDS)
+    return Backoff(_FIRST_PAUSE_SECONDS, _LONGEST_PAUSE_SECONDS)
 
 
 def print_patiently(text: bytes, note: Callable[[str], None]) -> None:

@@ -25,11 +25,11 @@ from coordd.errors import CoorddError, NoPathError
 from coordd.messages.client import View
 from coordd_cli.call import Call
 from coordd_cli.watching.changes import items_of
-from coordd_cli.watching.remote import AnyQuery, DistantQuery, subscribe_there
+from coordd_cli.watching.remote import AnyQuery, RemoteQuery, subscribe_there
 from coordd_cli.watching.topology import ServerInstances, TopologyQuery, poll
 
 if TYPE_CHECKING:
-    from coordd.client.long_poll import RepeatedReads
+    from coordd.client.long_poll import LongPoll
 
 _LOOK_SECONDS = 2.0
 """How often to look whether the agent or a server is still reached, and to call `is_due`."""
@@ -40,7 +40,7 @@ def hides_all(view: View) -> bool:
     return view.filtered and not items_of(view.value)
 
 
-def _has_lost_rights(before: View, view: View) -> bool:
+def _has_lost_permissions(before: View, view: View) -> bool:
     """Return whether the token could read more when the result `before` arrived."""
     return view.filtered and (not before.filtered or (hides_all(view) and not hides_all(before)))
 
@@ -62,7 +62,7 @@ class Latest:
         """Whether the user knows what is hidden. A command that ends says so at its end."""
         self._reached = True
         self._changed = threading.Condition()
-        self._subscribed: dict[AnyQuery, Subscribed | RepeatedReads] = {}
+        self._subscribed: dict[AnyQuery, Subscribed | LongPoll] = {}
         self._views: dict[AnyQuery, View] = {}
         self._outdated: set[AnyQuery] = set()
         """The queries whose last result is kept, because the token has lost rights."""
@@ -73,32 +73,32 @@ class Latest:
         """Subscribe to these queries, and end the subscriptions to all others."""
         wanted = set(queries)
         for query in self._subscribed.keys() - wanted:
-            self._subscribed.pop(query).end()
+            self._subscribed.pop(query).close()
             with self._changed:
                 self._views.pop(query, None)
                 self._outdated.discard(query)
         for query in wanted - self._subscribed.keys():
             self._subscribed[query] = self._subscribe(query)
 
-    def _subscribe(self, query: AnyQuery) -> "Subscribed | RepeatedReads":
+    def _subscribe(self, query: AnyQuery) -> "Subscribed | LongPoll":
         take = partial(self._take, query)
         if isinstance(query, TopologyQuery):
             return poll(self._client, query, take)
-        if isinstance(query, DistantQuery):
+        if isinstance(query, RemoteQuery):
             return subscribe_there(self._client, query, take)
         return self._client.subscribe(query, take)
 
     def _take(self, query: AnyQuery, view: View | CoorddError) -> None:
         with self._changed:
-            if isinstance(query, DistantQuery | ServerInstances):
+            if isinstance(query, RemoteQuery | ServerInstances):
                 if self._lasting and isinstance(view, NoPathError):
                     self._tell_of_path(query.datacenter)
                     return
                 self._without_path.discard(query.datacenter)
             if isinstance(view, View):
                 before = self._views.get(query)
-                if before is not None and _has_lost_rights(before, view):
-                    self._tell_of_rights(query)
+                if before is not None and _has_lost_permissions(before, view):
+                    self._tell_of_permissions(query)
                     return
                 self._outdated.discard(query)
                 self._views[query] = view
@@ -113,7 +113,7 @@ class Latest:
             self._without_path.add(datacenter)
             self._note(f"there is no path to datacenter {datacenter}; this goes on when there is one")
 
-    def _tell_of_rights(self, query: AnyQuery) -> None:
+    def _tell_of_permissions(self, query: AnyQuery) -> None:
         if query not in self._outdated:
             self._outdated.add(query)
             self._note(

@@ -5,7 +5,7 @@ from functools import partial
 from typing import NamedTuple, TypeAlias
 
 from coordd.client import AnyClient, request_types
-from coordd.client.long_poll import RepeatedReads
+from coordd.client.long_poll import LongPoll
 from coordd.errors import CoorddError
 from coordd.messages.client import ReadResult, View
 from coordd.messages.query import Query
@@ -15,22 +15,20 @@ from coordd_cli.watching.topology import TopologyQuery
 _WAIT_SECONDS = 50.0
 
 
-class DistantQuery(NamedTuple):
+class RemoteQuery(NamedTuple):
     datacenter: str
     query: Query
 
 
-AnyQuery: TypeAlias = Query | DistantQuery | TopologyQuery
+AnyQuery: TypeAlias = Query | RemoteQuery | TopologyQuery
 
 
-def subscribe_there(
-    client: AnyClient, asked: DistantQuery, callback: Callable[[View | CoorddError], None]
-) -> RepeatedReads:
+def subscribe_there(client: AnyClient, asked: RemoteQuery, callback: Callable[[View | CoorddError], None]) -> LongPoll:
     """Subscribe there. `callback` also gets each NoPathError; the last result still counts."""
-    return RepeatedReads(partial(_read, client, asked), callback, survives_cuts=True)
+    return LongPoll(partial(_read, client, asked), callback, survives_cuts=True)
 
 
-def _read(client: AnyClient, asked: DistantQuery, index: Index) -> ReadResult:
+def _read(client: AnyClient, asked: RemoteQuery, index: Index) -> ReadResult:
     wait = _WAIT_SECONDS if index else 0.0
     read = request_types.read(asked.query, consistency="stale", index=index, wait=wait)
-    return client.ask(request_types.elsewhere(asked.datacenter, read))
+    return client.ask(request_types.remote(asked.datacenter, read))

@@ -37,7 +37,7 @@ Lookup = Callable[[AnyQuery], QueryResult | None]
 """Returns the result of a query, or None if it has not arrived yet."""
 
 
-_MOST_BYTES = 16 * 1024 * 1024
+_MAX_BYTES = 16 * 1024 * 1024
 """Largest file that a template may include."""
 _MARKS = (codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 _STATES = ("any", *get_args(CheckStatus))
@@ -99,9 +99,9 @@ class Template:
         return asked.rendering(self._path, lambda: self._template.render(_Functions(asked).table()))
 
 
-def _load(folder: Path, name: str) -> tuple[str, str, Callable[[], bool]] | None:
+def _load(directory: Path, name: str) -> tuple[str, str, Callable[[], bool]] | None:
     """Read a template in any encoding that editors use. Raises: ConfigError."""
-    path = folder.joinpath(*split_template_path(name))
+    path = directory.joinpath(*split_template_path(name))
     before = stamp(path)
     if before is None:
         return None
@@ -114,13 +114,13 @@ class ConsulTemplate:
     def __init__(self, path: Path, about_agent: Callable[[str], str]) -> None:
         """`about_agent` returns one of the agent's figures."""
         from coordd_cli.consul.go_template import TemplateError, parse
-        from coordd_cli.consul.template_functions import demand_known
+        from coordd_cli.consul.template_functions import require_known
 
         self._path = path
         self._about_agent = about_agent
         try:
             self._parsed = parse(read_text(path, "text"))
-            demand_known(self._parsed.functions)
+            require_known(self._parsed.functions)
         except TemplateError as error:
             raise ConfigError(f"{path}, {error}") from error
 
@@ -150,7 +150,7 @@ class _Dependencies:
         """Return a file's content as UTF-8 without a byte order mark. Raises: ConfigError."""
         path = Path(name)
         self.files.setdefault(path, stamp(path))
-        content = read_bytes(path, _MOST_BYTES)
+        content = read_bytes(path, _MAX_BYTES)
         with suppress(UnicodeDecodeError):
             return decode_text(content).encode() if content.startswith(_MARKS) else content
         return content

@@ -11,7 +11,7 @@ from typing import Any, TypeAlias, TypeVar
 import msgspec
 
 from coordd.client import AnyClient, request_types
-from coordd.client.long_poll import RepeatedReads
+from coordd.client.long_poll import LongPoll
 from coordd.errors import CoorddError
 from coordd.messages.client import ReadResult, ServerInfo, Servers, ServersRequest, View
 from coordd.messages.datacenter import DatacenterInfo, Datacenters, DatacentersRequest
@@ -40,9 +40,9 @@ class JoinedDatacenters:
 TopologyQuery: TypeAlias = ServerInstances | JoinedDatacenters
 
 
-def poll(client: AnyClient, query: TopologyQuery, callback: Callable[[View | CoorddError], None]) -> RepeatedReads:
+def poll(client: AnyClient, query: TopologyQuery, callback: Callable[[View | CoorddError], None]) -> LongPoll:
     """Call `callback` with the first result and after each change, and with each NoPathError."""
-    return RepeatedReads(partial(_read, client, query), callback, survives_cuts=True)
+    return LongPoll(partial(_read, client, query), callback, survives_cuts=True)
 
 
 def _read(client: AnyClient, query: TopologyQuery, index: Index) -> ReadResult:
@@ -61,8 +61,8 @@ def _datacenters(client: AnyClient) -> Datacenters:
 
 
 def _servers(client: AnyClient, datacenter: str) -> Health:
-    def send(request: request_types.Ask[T]) -> T:
-        return client.ask(request_types.elsewhere(datacenter, request) if datacenter else request)
+    def send(request: request_types.ClientRequest[T]) -> T:
+        return client.ask(request_types.remote(datacenter, request) if datacenter else request)
 
     def read(query: Query) -> ReadResult:
         return send(request_types.read(query, consistency="stale"))

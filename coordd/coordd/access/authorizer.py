@@ -140,7 +140,7 @@ class Authorizer:
                 return True
         return all(_grants(level, access) for level in levels)
 
-    def demand(
+    def require(
         self, resource: str, name: str, access: Access, *, prefix: bool = False, told: tuple[str, ...] = ()
     ) -> None:
         """Do nothing if the access is allowed. `told` is the resource and name for the error

@@ -120,10 +120,10 @@ def losses(found: ExplainedTokens, policy: str, rules: str) -> Iterator[Loss]:
                     yield Loss(token.accessor, token.description, change, f"{resource}:{access}{on}")
 
 
-def _spoken_of(texts: Iterable[str]) -> list[tuple[str, str]]:
+def _spoken_of(strings: Iterable[str]) -> list[tuple[str, str]]:
     """Return all resources and names that occur in these rules, each once."""
     found: dict[tuple[str, str], None] = {}
-    for rules in [parse_rules(text) for text in texts if text]:
+    for rules in [parse_rules(text) for text in strings if text]:
         found |= dict.fromkeys((resource, "") for resource in rules.whole)
         found |= dict.fromkeys((resource, name) for resource, names in rules.exact.items() for name in names)
         found |= dict.fromkeys(("key", bound) for one in rules.ranges for bound in (one.first, one.end) if bound)

@@ -11,7 +11,7 @@ from pathlib import Path
 FIELD = "host_marks"
 """The later field of a node with the marks of its host, divided by blanks."""
 SOURCES = (Path("/etc/machine-id"), Path("/proc/sys/kernel/random/boot_id"))
-_LEAST_LENGTH = 32
+_MIN_LENGTH = 32
 
 
 def proofs_of_host(sources: tuple[Path, ...] = SOURCES) -> tuple[str, ...]:
@@ -22,7 +22,7 @@ def proofs_of_host(sources: tuple[Path, ...] = SOURCES) -> tuple[str, ...]:
             text = path.read_text("ascii").strip()
         except (OSError, UnicodeDecodeError):
             continue
-        if len(text) >= _LEAST_LENGTH and len(set(text)) > 2:  # an image may have an empty or invalid id
+        if len(text) >= _MIN_LENGTH and len(set(text)) > 2:  # an image may have an empty or invalid id
             found.append(sha256(f"coordd agent on {text}".encode()).hexdigest())
     return tuple(found)
 

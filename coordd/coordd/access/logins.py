@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 from coordd.access.builtin import GLOBAL_MANAGEMENT
 from coordd.errors import DeniedError, InvalidError
 from coordd.expressions.filters import compile_expression
-from coordd.expressions.schema import Map, Shape, Text, Texts
+from coordd.expressions.schema import Map, Shape, Strings, Text
 from coordd.messages.acl import Grants, NodeIdentity, ServiceIdentity
 from coordd.messages.acl_query import AuthMethodInfo, BindingRuleInfo
 from coordd.messages.durations import parse_duration
@@ -35,19 +35,19 @@ _ASYMMETRIC = ("RS256", "RS384", "RS512", "ES256", "ES384", "ES512", "PS256", "P
 token could also create one."""
 _LISTS = ("JWTValidationPubKeys", "BoundAudiences", "JWTSupportedAlgs")
 _MAPS = ("ClaimMappings", "ListClaimMappings")
-_TEXTS = ("BoundIssuer",)
+_STRINGS = ("BoundIssuer",)
 _LEEWAY = "ClockSkewLeeway"
 _LEEWAYS = (_LEEWAY, "ExpirationLeeway", "NotBeforeLeeway")
-_NAMES = {name.lower(): name for name in (*_LISTS, *_MAPS, *_TEXTS, *_LEEWAYS)}
+_NAMES = {name.lower(): name for name in (*_LISTS, *_MAPS, *_STRINGS, *_LEEWAYS)}
 """The settings by their names in lower case: Ansible's module writes `JWTValidationPubkeys`."""
 _DEFAULT_LEEWAY_S = 60.0
 _NANOSECONDS = 10**9
-_MOST_SECONDS = 10**6
+_MAX_SECONDS = 10**6
 """A leeway above this number is in nanoseconds, as Consul's own clients write it."""
-_MOST_KEYS = 16
+_MAX_KEYS = 16
 _LONGEST_TOKEN = 16 * 1024
 
-SELECTOR_SHAPE: Shape = {"value": Map(Text), "list": Map(Texts)}
+SELECTOR_SHAPE: Shape = {"value": Map(Text), "list": Map(Strings)}
 """For selectors such as `value.team == web and "admins" in list.groups`."""
 _VARIABLE = re.compile(r"\$\{\s*value\.([A-Za-z0-9_]+)\s*\}")
 
@@ -80,8 +80,8 @@ def check_config(text: str) -> dict[str, Any]:
         config[name] = value
     if not config.get("JWTValidationPubKeys"):
         raise InvalidError("Invalid Auth Method: JWTValidationPubKeys is needed: keys are given, not fetched")
-    if len(config["JWTValidationPubKeys"]) > _MOST_KEYS:
-        raise InvalidError(f"Invalid Auth Method: more than {_MOST_KEYS} keys")
+    if len(config["JWTValidationPubKeys"]) > _MAX_KEYS:
+        raise InvalidError(f"Invalid Auth Method: more than {_MAX_KEYS} keys")
     if unknown := set(config.get("JWTSupportedAlgs") or ()) - set(_ASYMMETRIC):
         raise InvalidError(f"Invalid Auth Method: unsupported algorithms: {', '.join(sorted(unknown))}")
     return config
@@ -92,7 +92,7 @@ def _fits(name: str, value: object) -> bool:
         return value is None or (isinstance(value, list) and all(isinstance(one, str) for one in value))
     if name in _MAPS:
         return value is None or (isinstance(value, dict) and all(isinstance(one, str) for one in value.values()))
-    return isinstance(value, str) if name in _TEXTS else name in _LEEWAYS and _seconds(value) is not None
+    return isinstance(value, str) if name in _STRINGS else name in _LEEWAYS and _seconds(value) is not None
 
 
 def _seconds(value: object) -> float | None:
@@ -104,7 +104,7 @@ def _seconds(value: object) -> float | None:
             return None
     if not isinstance(value, int | float):
         return None
-    return max(0.0, value / _NANOSECONDS if value > _MOST_SECONDS else value)
+    return max(0.0, value / _NANOSECONDS if value > _MAX_SECONDS else value)
 
 
 def public_key(text: str) -> Any:
@@ -156,8 +156,8 @@ def _mapped(config: Mapping[str, Any], claims: Mapping[str, Any]) -> Identity:
     lists = {}
     for claim, name in (config.get("ListClaimMappings") or {}).items():
         found = _claim(claims, claim)
-        texts = map(_text, found if isinstance(found, list) else [found])
-        lists[name] = tuple(text for text in texts if text)
+        strings = map(_text, found if isinstance(found, list) else [found])
+        lists[name] = tuple(text for text in strings if text)
     return Identity(values, lists)
 
 

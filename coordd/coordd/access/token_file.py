@@ -6,7 +6,7 @@ from pathlib import Path
 from coordd.errors import ConfigError
 from coordd.settings.config import decode_text
 
-_MOST_BYTES = 64 * 1024
+_MAX_BYTES = 64 * 1024
 _NAMED = re.compile(
     r"""(?:^|[{,])[\s"']*(?:export\ +)?(?:secret|secretid|coord_token|consul_http_token)["']?[\ \t]*[:=\ \t][\ \t]*([^\s,}]+)""",
     re.IGNORECASE | re.MULTILINE | re.VERBOSE,
@@ -20,7 +20,7 @@ def read_secret(path: Path, named: str) -> str:
     """Return the secret in a file. `named` is what errors call the file. Raises: ConfigError."""
     try:
         with path.open("rb") as file:
-            text = decode_text(file.read(_MOST_BYTES))
+            text = decode_text(file.read(_MAX_BYTES))
     except (OSError, UnicodeDecodeError) as error:
         reason = error.strerror if isinstance(error, OSError) else "not a text file"
         raise ConfigError(f"{named} can't be read: {reason}") from error

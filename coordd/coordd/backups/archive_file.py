@@ -33,10 +33,10 @@ from coordd.messages import levels
 from coordd.messages.archive import ArchiveInfo, Portion
 from coordd.messages.groups import Groups
 from coordd.messages.timeline import BringPast
-from coordd.state.backups.archived_rows import deletes_its_keys, demand_readable, past
+from coordd.state.backups.archived_rows import deletes_its_keys, past, require_readable
 
 FORMAT = "coordd-1"
-MOST_BYTES = 16 * 1024**3
+MAX_BYTES = 16 * 1024**3
 """Largest state in an archive. A small file may claim to hold a huge one."""
 _META_BYTES = 64 * 1024
 _PIECE = 1024 * 1024
@@ -118,14 +118,14 @@ class ArchiveWriter:
         self.groups: tuple[GroupArchive, ...] = ()
         self.group_of = ""
 
-    def add(self, portion: bytes, *, other: bool = False) -> None:
+    def add(self, chunk: bytes, *, other: bool = False) -> None:
         """Add a portion. `other` marks one of a table that is not restored. These must come last."""
-        self._spool.write(_LENGTH.pack(len(portion)) + portion)
-        self._size += _LENGTH.size + len(portion)
+        self._spool.write(_LENGTH.pack(len(chunk)) + chunk)
+        self._size += _LENGTH.size + len(chunk)
         if other:
-            self._others += _LENGTH.size + len(portion)
+            self._others += _LENGTH.size + len(chunk)
             return
-        for table, rows in _portion(portion):
+        for table, rows in _chunk(chunk):
             self._rows[table] = self._rows.get(table, 0) + len(rows)
 
     def finish(self, info: ArchiveInfo, into: IO[bytes]) -> Meta:
@@ -238,36 +238,36 @@ class Archive:
     """Sessions that hold keys, but are not in the archive. Nothing would ever end them, so these
     keys are restored without a holder."""
 
-    def portions(self, *, others: bool = False) -> Iterator[bytes]:
+    def chunks(self, *, others: bool = False) -> Iterator[bytes]:
         """Yield the portions to restore, or with `others` all portions as they are in the file."""
         end = self.meta.size - (0 if others else self.meta.others)
-        for portion in self._read(0, end):
-            yield portion if others or not self._missing else _freed(portion, self._missing)
+        for chunk in self._read(0, end):
+            yield chunk if others or not self._missing else _freed(chunk, self._missing)
 
     def past(self) -> Iterator[BringPast]:
         """Yield the commands that bring what a restore leaves out to a new cluster."""
 
         def rows_of(table: str) -> Iterator[tuple[Any, ...]]:
-            for portion in self._read(self.meta.size - self.meta.others, self.meta.size):
-                yield from (row for name, rows in _portion(portion) if name == table for row in rows)
+            for chunk in self._read(self.meta.size - self.meta.others, self.meta.size):
+                yield from (row for name, rows in _chunk(chunk) if name == table for row in rows)
 
         return past(rows_of)
 
     def _read(self, begin: int, end: int) -> Iterator[bytes]:
         while begin < end:
             self._state.seek(begin)  # somebody else may read at the same time
-            portion = self._state.read(_LENGTH.unpack(self._state.read(_LENGTH.size))[0])
+            chunk = self._state.read(_LENGTH.unpack(self._state.read(_LENGTH.size))[0])
             begin = self._state.tell()
-            yield portion
+            yield chunk
 
-    def portions_with(self, wanted: Callable[[str], bool], *, others: bool = True) -> Iterator[bytes]:
+    def chunks_with(self, wanted: Callable[[str], bool], *, others: bool = True) -> Iterator[bytes]:
         """Yield the portions to restore with these keys alone. Without `others` they have nothing
         but keys, for another cluster than their own: no session holds them there, and those that
         ended with one are left out."""
         ending = frozenset[str]() if others else self._ending_sessions()
-        for portion in self.portions():
+        for chunk in self.chunks():
             found = []
-            for table, rows in _portion(portion):
+            for table, rows in _chunk(chunk):
                 if table == "kv":
                     rows = tuple(row for row in rows if wanted(row[0]) and _holder(row) not in ending)
                     rows = rows if others else tuple((*row[:-2], "", row[-1]) for row in rows)
@@ -290,8 +290,8 @@ class Archive:
         """Yield the rows of one table."""
         if not self.meta.rows.get(table):
             return
-        for portion in self.portions():
-            for name, rows in _portion(portion):
+        for chunk in self.chunks():
+            for name, rows in _chunk(chunk):
                 if name == table:
                     yield from rows
 
@@ -322,7 +322,7 @@ def read(source: IO[bytes], spool: IO[bytes]) -> Archive:
     if meta.size != size:
         raise InvalidError("the snapshot is cut off")
     _check_seal(source, meta)
-    return Archive(meta, spool, _check_portions(Archive(meta, spool)))
+    return Archive(meta, spool, _check_chunks(Archive(meta, spool)))
 
 
 def read_meta(source: IO[bytes]) -> Meta:
@@ -395,7 +395,7 @@ def _unpack(source: IO[bytes], spool: IO[bytes]) -> tuple[str, bytes, int]:
     ):
         for member in tar:
             content = tar.extractfile(member)
-            if content is None or member.name in parts or member.size > MOST_BYTES:
+            if content is None or member.name in parts or member.size > MAX_BYTES:
                 raise InvalidError(f'unexpected file "{member.name[:64]}" in snapshot')
             if member.name == "state.bin":
                 size = _copy(content, spool)
@@ -419,7 +419,7 @@ def _copy(content: IO[bytes], spool: IO[bytes]) -> int:
     return size
 
 
-def _sum_of(file: IO[bytes], size: int = MOST_BYTES) -> str:
+def _sum_of(file: IO[bytes], size: int = MAX_BYTES) -> str:
     """Return the SHA-256 of the first `size` bytes."""
     file.seek(0)
     total = hashlib.sha256()
@@ -437,7 +437,7 @@ def _check_seal(source: IO[bytes], meta: Meta) -> None:
         raise InvalidError(f"failed checking integrity of snapshot: the file is damaged{advice}")
 
 
-def _check_portions(archive: Archive) -> frozenset[str]:
+def _check_chunks(archive: Archive) -> frozenset[str]:
     """Verify the rows, but those of a later feature level, whose form is unknown. Returns sessions
     that hold keys but are missing. Raises: InvalidError."""
     known = archive.meta.feature_level <= levels.SUPPORTED
@@ -445,10 +445,10 @@ def _check_portions(archive: Archive) -> frozenset[str]:
     holders: set[str] = set()
     sessions: set[str] = set()
     try:
-        for portion in map(_portion, archive.portions()):
+        for chunk in map(_chunk, archive.chunks()):
             if known:
-                demand_readable(portion)
-            for table, found in portion:
+                require_readable(chunk)
+            for table, found in chunk:
                 rows[table] = rows.get(table, 0) + len(found)
                 if table == "kv":
                     holders.update(filter(None, map(_holder, found)))
@@ -466,14 +466,14 @@ def _holder(key: tuple[Any, ...]) -> str:
     return str(key[-2]) if len(key) > 1 else ""
 
 
-def _freed(portion: bytes, missing: frozenset[str]) -> bytes:
+def _freed(chunk: bytes, missing: frozenset[str]) -> bytes:
     """Return the portion with the keys of these missing sessions unlocked."""
     return msgspec.msgpack.encode(
         [
             (table, [(*row[:-2], "", row[-1]) if table == "kv" and _holder(row) in missing else row for row in found])
-            for table, found in _portion(portion)
+            for table, found in _chunk(chunk)
         ]
     )
 
 
-_portion = msgspec.msgpack.Decoder(Portion).decode
+_chunk = msgspec.msgpack.Decoder(Portion).decode

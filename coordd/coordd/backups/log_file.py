@@ -38,7 +38,7 @@ _HEAD = struct.Struct(">II16s")
 """Length of a record, the checksum of these four bytes, and the checksum of this record and all
 before it."""
 _LENGTH_BYTES = 4
-_MOST_BYTES = 64 * 1024 * 1024
+_MAX_BYTES = 64 * 1024 * 1024
 
 _encode = msgspec.msgpack.Encoder().encode
 Entries: TypeAlias = Sequence[tuple[Term, bytes]]
@@ -183,7 +183,7 @@ def _records(file: IO[bytes], path: Path) -> Iterator[tuple[bytes, bytes]]:
     chain = b""
     while len(head := file.read(_HEAD.size)) == _HEAD.size:
         length, check, expected = _HEAD.unpack(head)
-        if zlib.crc32(head[:_LENGTH_BYTES]) != check or length > _MOST_BYTES:
+        if zlib.crc32(head[:_LENGTH_BYTES]) != check or length > _MAX_BYTES:
             raise InvalidError(f"{path} is damaged")
         record = file.read(length)
         if len(record) < length:

@@ -171,9 +171,9 @@ def _leads_to(later: Path, moment: Moment, index: Index, log: Path) -> bool:
     return index == end
 
 
-def state_at(moment: Moment, backup: Path, archive: Archive, folder: Path, spool: IO[bytes]) -> Archive:
+def state_at(moment: Moment, backup: Path, archive: Archive, directory: Path, spool: IO[bytes]) -> Archive:
     """Return the state at a moment as an archive. `archive` is the content of the file `backup`.
-    `folder` and `spool` must be empty. Raises: InvalidError, NotFoundError, UnsupportedError,
+    `directory` and `spool` must be empty. Raises: InvalidError, NotFoundError, UnsupportedError,
     StorageError, OSError."""
     meta = archive.meta
     if meta.feature_level > levels.SUPPORTED:
@@ -182,8 +182,8 @@ def state_at(moment: Moment, backup: Path, archive: Archive, folder: Path, spool
         )
     if not meta.others:
         raise InvalidError(f"{backup} was not made for this: only those of `backup save --keep` can be rolled forward")
-    path = folder / "state.db"
-    with closing(load(path, archive.portions(others=True))) as machine:
+    path = directory / "state.db"
+    with closing(load(path, archive.chunks(others=True))) as machine:
         log = log_of(backup)
         steps = ClockSteps() if moment.index else _clock_steps(moment, meta, machine.state_time, log)
         entries = _until(moment, meta, log, steps)
@@ -192,8 +192,8 @@ def state_at(moment: Moment, backup: Path, archive: Archive, folder: Path, spool
         writer = ArchiveWriter(spool)
         writer.groups = _groups(machine)
     with closing(Export(path, meta.cluster, whole=True)) as export:
-        while portion := export.next():
-            writer.add(portion, other=export.other)
+        while chunk := export.next():
+            writer.add(chunk, other=export.other)
     return writer.unpacked(export.info)
 
 

@@ -31,7 +31,7 @@ from coordd.client.any_client import AnyClient
 from coordd.client.blocking import Client, Subscribed
 from coordd.client.changes import Changes
 from coordd.client.elections import Leader
-from coordd.client.request_types import Ask
+from coordd.client.request_types import ClientRequest
 from coordd.messages.client import View
 from coordd.messages.command import Fence
 from coordd.messages.lock import WantedLock
@@ -56,7 +56,6 @@ if TYPE_CHECKING:
 
 __all__ = [
     "AnyClient",
-    "Ask",
     "AsyncBarrier",
     "AsyncClient",
     "AsyncElection",
@@ -70,6 +69,7 @@ __all__ = [
     "Barrier",
     "Changes",
     "Client",
+    "ClientRequest",
     "Election",
     "EphemeralKey",
     "Fence",

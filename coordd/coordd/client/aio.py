@@ -24,7 +24,7 @@ from coordd.client.core import PATIENCE_SECONDS, ClientCore
 from coordd.client.groups import CoreWithGroups
 from coordd.client.links import AllLinks
 from coordd.client.renewals import watched
-from coordd.client.request_types import Ask
+from coordd.client.request_types import ClientRequest
 from coordd.errors import CoorddError, NoLeaderError, TransportError
 from coordd.messages.client import Body, Keepalive, Read, ReplyBody, View, Write
 from coordd.messages.query import Query
@@ -167,7 +167,7 @@ class AsyncClient(AsyncRequests):
             self._links.close()
             close_context(self._context)
 
-    async def ask(self, ask: Ask[T]) -> T:
+    async def ask(self, ask: ClientRequest[T]) -> T:
         """Send a request and return its result. Raises: a RequestError, or TransportError if the
         client was closed or the reply has the wrong type."""
         loop = self._begin()
@@ -195,7 +195,7 @@ class AsyncClient(AsyncRequests):
         finally:
             del call, future  # its exception refers to this frame: the cycle would keep the request in memory
 
-    def start(self, ask: Ask[T]) -> "asyncio.Future[T]":
+    def start(self, ask: ClientRequest[T]) -> "asyncio.Future[T]":
         """Begin a request and return its future, which is done by the request's deadline.
         Cancelling the future ends the waiting, but the request may still take effect."""
         return self._begin().create_task(self.ask(ask))
@@ -240,7 +240,7 @@ class AsyncClient(AsyncRequests):
         Raises: RequestError if the server ends the subscription, TransportError if the client was
         closed.
         """
-        request_types.demand_readable(Read(query))
+        request_types.require_readable(Read(query))
         self._begin()
         views: asyncio.Queue[View | CoorddError] = asyncio.Queue()
         subscription = self._core.subscribe(query, settings.clock(), token=token, context=views)

@@ -6,7 +6,7 @@ from concurrent.futures import Future
 from typing import Protocol, Self, TypeVar
 
 from coordd.client._sync.requests import Requests
-from coordd.client.request_types import Ask
+from coordd.client.request_types import ClientRequest
 from coordd.errors import CoorddError
 from coordd.messages.client import View
 from coordd.messages.query import Query
@@ -15,7 +15,7 @@ T = TypeVar("T")
 
 
 class AnySubscribed(Protocol):
-    def end(self) -> None: ...
+    def close(self) -> None: ...
 
 
 class AnyClient(Requests):
@@ -30,7 +30,7 @@ class AnyClient(Requests):
         """Addresses of the servers, or of the agent, that can be reached."""
 
     @abstractmethod
-    def start(self, ask: Ask[T]) -> "Future[T]": ...
+    def start(self, ask: ClientRequest[T]) -> "Future[T]": ...
 
     @abstractmethod
     def subscribe(

@@ -24,25 +24,27 @@ from coordd.messages.archive import (
 )
 from coordd.types import Index
 
-_PORTION_SECONDS = 30.0
+_CHUNK_SECONDS = 30.0
 
 
 def save(writer: ArchiveWriter, *, stale: bool = False, whole: bool = False) -> Steps[ArchiveInfo]:
     """Pass the current state to the writer, portion by portion. With `stale`, any server may
     answer. With `whole`, the archive is complete enough to apply entries of the log to it. Raises:
     RequestError; NotFoundError if the leader changed meanwhile."""
-    portion: StatePortion = yield _portion(SaveRequest(stale=stale, whole=whole))
-    writer.cluster_id = portion.cluster_id
+    chunk: StatePortion = yield _chunk(SaveRequest(stale=stale, whole=whole))
+    writer.cluster_id = chunk.cluster_id
     number = 0
-    while portion.data:
-        writer.add(portion.data, other=portion.other)
+    while chunk.data:
+        writer.add(chunk.data, other=chunk.other)
         number += 1
-        portion = yield _portion(SaveRequest(portion.save, number, stale))
-    return portion.info
+        chunk = yield _chunk(SaveRequest(chunk.save, number, stale))
+    return chunk.info
 
 
-def _portion(body: SaveRequest) -> request_types.Ask[StatePortion]:
-    return request_types.Ask(body, lambda reply: request_types.expect(reply, StatePortion), timeout=_PORTION_SECONDS)
+def _chunk(body: SaveRequest) -> request_types.ClientRequest[StatePortion]:
+    return request_types.ClientRequest(
+        body, lambda reply: request_types.expect(reply, StatePortion), timeout=_CHUNK_SECONDS
+    )
 
 
 def restore(info: ArchiveInfo, portions: Iterable[bytes]) -> Steps[Index]:
@@ -51,12 +53,12 @@ def restore(info: ArchiveInfo, portions: Iterable[bytes]) -> Steps[Index]:
     step."""
     name = uuid.uuid4().hex
     yield from _clear()
-    yield request_types.write(BeginRestore(name, info), timeout=_PORTION_SECONDS)
+    yield request_types.write(BeginRestore(name, info), timeout=_CHUNK_SECONDS)
     number = 0
     try:
         for number, data in enumerate(portions, start=1):
-            yield request_types.write(RestoreRows(name, number - 1, data), timeout=_PORTION_SECONDS)
-        done = yield request_types.write(FinishRestore(name, number), timeout=_PORTION_SECONDS)
+            yield request_types.write(RestoreRows(name, number - 1, data), timeout=_CHUNK_SECONDS)
+        done = yield request_types.write(FinishRestore(name, number), timeout=_CHUNK_SECONDS)
     except CoorddError:
         yield from _clear_if_possible()
         raise
@@ -66,7 +68,7 @@ def restore(info: ArchiveInfo, portions: Iterable[bytes]) -> Steps[Index]:
 def _clear() -> Steps[None]:
     more = True
     while more:
-        more = (yield request_types.write(ClearRestore(), timeout=_PORTION_SECONDS)).ok
+        more = (yield request_types.write(ClearRestore(), timeout=_CHUNK_SECONDS)).ok
 
 
 def _clear_if_possible() -> Steps[None]:

@@ -25,7 +25,7 @@ from coordd.client.core import PATIENCE_SECONDS, ClientCore
 from coordd.client.groups import CoreWithGroups
 from coordd.client.links import AllLinks
 from coordd.client.renewals import watched
-from coordd.client.request_types import Ask
+from coordd.client.request_types import ClientRequest
 from coordd.client.subscriptions import Subscription
 from coordd.errors import ConfigError, CoorddError, RequestError, TransportError
 from coordd.messages.client import Read, View
@@ -39,7 +39,7 @@ _log = logging.getLogger(__name__)
 
 class _Waiting(NamedTuple):
     future: "Future[Any]"
-    ask: Ask[Any]
+    ask: ClientRequest[Any]
 
 
 class Subscribed:
@@ -51,7 +51,7 @@ class Subscribed:
         self.state: Subscription | None = None
         self.ended = False
 
-    def end(self) -> None:
+    def close(self) -> None:
         """End the subscription. After this returns no callback begins, but one may still be
         running."""
         self.ended = True
@@ -90,7 +90,7 @@ class Client(AnyClient):
         name: str = "",
         datacenter: str = "",
     ) -> None:
-        _demand_threads()
+        _require_threads()
         self.timeout = settings.seconds(timeout)
         core = ClientCore(
             settings.seeds(servers, agent),
@@ -148,12 +148,12 @@ class Client(AnyClient):
     def after_fork(self) -> None:
         self._lock = threading.Lock()  # a thread that the child lacks may have held it
 
-    def start(self, ask: Ask[T]) -> "Future[T]":
+    def start(self, ask: ClientRequest[T]) -> "Future[T]":
         """Begin a request and return its future, which is done by the request's deadline.
         Cancelling the future ends the waiting, but the request may still take effect."""
         return self._start(ask, None)
 
-    def _start(self, ask: Ask[T], ended: Callable[["Future[T]"], None] | None) -> "Future[T]":
+    def _start(self, ask: ClientRequest[T], ended: Callable[["Future[T]"], None] | None) -> "Future[T]":
         future: Future[T] = Future()
 
         def begin(now: float) -> None:
@@ -182,7 +182,7 @@ class Client(AnyClient):
         self._hand_over(begin)
         return future
 
-    def ask(self, ask: Ask[T]) -> T:
+    def ask(self, ask: ClientRequest[T]) -> T:
         """Send a request and return its result. Raises: a RequestError, or TransportError if the
         client was closed or the reply has the wrong type."""
         # A signal's handler may raise an exception here at any moment. In the Python code of the future's condition it would
@@ -209,7 +209,7 @@ class Client(AnyClient):
         callback gets an error: a RequestError if the server has ended it, or a TransportError if
         the client was closed.
         """
-        request_types.demand_readable(Read(query))
+        request_types.require_readable(Read(query))
         subscribed = Subscribed(self, callback)
         with self._lock:
             if self._views_thread is None:
@@ -316,7 +316,7 @@ def show(callback: Callable[[View | CoorddError], None], view: View | CoorddErro
         _log.exception("the callback of a subscription has failed")
 
 
-def _demand_threads() -> None:
+def _require_threads() -> None:
     """Raise ConfigError if gevent or eventlet has replaced threads by coroutines, all of which
     would stand still while the client waits for sockets."""
     library = (getattr(_thread.start_new_thread, "__module__", None) or "").partition(".")[0]
@@ -338,5 +338,5 @@ def _end(call: Call, result: object) -> None:
     try:
         waiting.future.set_result(waiting.ask.result(result))  # type: ignore[arg-type]
     except Exception as error:
-        # Even a bug in this `Ask` must not end the background thread, on which all callers depend.
+        # Even a bug in this `ClientRequest` must not end the background thread, on which all callers depend.
         waiting.future.set_exception(error)

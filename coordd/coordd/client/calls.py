@@ -25,7 +25,7 @@ from coordd.messages.client import (
     ServersRequest,
     Write,
 )
-from coordd.messages.codec import asked_elsewhere
+from coordd.messages.codec import asked_remote
 from coordd.messages.datacenter import DatacentersRequest, Elsewhere
 from coordd.messages.local import ListLocalChecks, ListLocalServices, LocalBody, TraceQuestion
 
@@ -67,7 +67,7 @@ def policy_of(body: Body | LocalBody) -> Policy:
         case ServersRequest() | InfoRequest() | LogRequest() | HealthRequest() | SaveRequest() | FollowLog():
             return Policy.REPEAT
         case Elsewhere():
-            inner = asked_elsewhere(body)
+            inner = asked_remote(body)
             return Policy.ONCE if inner is None else policy_of(inner)
         case DatacentersRequest() | ListLocalServices() | ListLocalChecks() | TraceQuestion():
             return Policy.REPEAT
@@ -75,7 +75,7 @@ def policy_of(body: Body | LocalBody) -> Policy:
             return Policy.ONCE
 
 
-def demand_crossing(body: Body | LocalBody, server: str, datacenter: str) -> None:
+def require_crossing(body: Body | LocalBody, server: str, datacenter: str) -> None:
     """Check that a request can be asked of another datacenter. Raises: InvalidError."""
     name = type(body).__name__
     if isinstance(body, LocalBody):

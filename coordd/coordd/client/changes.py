@@ -11,10 +11,10 @@ from itertools import groupby
 from msgspec.structs import replace
 
 from coordd.client import request_types
-from coordd.client.request_types import Ask
+from coordd.client.request_types import ClientRequest
 from coordd.client.routing import INDEXES, cluster_of
 from coordd.client.steps import Steps
-from coordd.errors import CompactedError, FutureError, HistoryOffError
+from coordd.errors import CompactedError, FutureRevisionError, HistoryOffError
 from coordd.messages.client import ReadResult
 from coordd.messages.command import Done
 from coordd.messages.keyspace import BEHIND_ALL, KvEvent, KvEvents, ListKvEvents, SetHistory, prefix_end
@@ -70,7 +70,7 @@ class Following:
         """The id of the cluster that counts the indexes, or "" before the first page."""
         return self._cluster_id
 
-    def next(self) -> Ask[ReadResult]:
+    def next(self) -> ClientRequest[ReadResult]:
         return request_types.read(self._query, index=self._index, wait=_WAIT_SECONDS)
 
     def take(self, answer: ReadResult) -> Iterator[Changes]:
@@ -85,7 +85,7 @@ class Following:
             raise CompactedError(f"{why}: read the keys again, and continue from index {index}", str(index))
         self._cluster_id = page.cluster or self._cluster_id
         if page.applied < self._query.revision:
-            raise FutureError(
+            raise FutureRevisionError(
                 f"the cluster has reached index {page.applied}, not {self._query.revision}: was it founded anew?"
             )
         writes = groupby((*self._open, *page.events), lambda event: event.revision)

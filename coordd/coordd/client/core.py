@@ -34,7 +34,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from coordd.client.calls import Call, Policy, demand_crossing, policy_of
+from coordd.client.calls import Call, Policy, policy_of, require_crossing
 from coordd.client.exchange import Exchange, Send
 from coordd.client.sequencing import Numbering
 from coordd.client.servers import ASK_SECONDS, Doubt, ServerList
@@ -203,7 +203,7 @@ class ClientCore:
             raise BusyError("too many requests of this client are under way; wait for some to end")
         datacenter = "" if isinstance(body, Elsewhere | DatacentersRequest) else self.datacenter
         if datacenter:
-            demand_crossing(body, server, datacenter)
+            require_crossing(body, server, datacenter)
         if numbered and or_once and now < self._unregistered_until:
             numbered = False
             self._log_unregistered()
@@ -505,7 +505,7 @@ class ClientCore:
             self._list_at = now + ASK_SECONDS
             return
         if isinstance(result, Servers):
-            self._doubt.end()
+            self._doubt.close()
             self.servers.ask_all = False
             dropped = self.servers.targets.keys() - {one.client_address for one in result.servers}
             if self._exchange.awaits_once(dropped):  # a leader that removes itself must still answer that
@@ -537,7 +537,7 @@ class ClientCore:
             f"the cluster was founded anew: this program goes on with {found.cluster_name or 'the new one'}, "
             f"{found.cluster_id}, in place of {self.servers.cluster_id}"
         )
-        self._doubt.end()
+        self._doubt.close()
         self.servers.ask_all = False
         self.servers.move_to(found)
         self._subscriptions.forget_shown()

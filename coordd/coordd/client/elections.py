@@ -8,7 +8,7 @@ see who leads. `consul lock NAME` takes the same lock, and so takes part as a ca
 from typing import NamedTuple
 
 from coordd.client import request_types
-from coordd.client.request_types import Ask
+from coordd.client.request_types import ClientRequest
 from coordd.messages.client import ReadResult
 from coordd.messages.command import Done, Fence
 from coordd.messages.query import KvGet, KvPairs
@@ -32,5 +32,5 @@ def leader_in(found: ReadResult) -> Leader | None:
     return Leader(pair.value, pair.session) if pair is not None and pair.session else None
 
 
-def proclaim(fence: Fence, session: str, value: bytes | str) -> Ask[Done]:
+def proclaim(fence: Fence, session: str, value: bytes | str) -> ClientRequest[Done]:
     return request_types.kv_put(place(fence.lock).key, value, flags=FLAGS, acquire=session, fence=fence)

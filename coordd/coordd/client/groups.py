@@ -35,7 +35,7 @@ from typing import NamedTuple
 from coordd.client import request_types
 from coordd.client.calls import Call, Policy, pause_after
 from coordd.client.core import MAX_CALLS, OWN_CALLS, PATIENCE_SECONDS, ClientCore, Result
-from coordd.client.request_types import Ask
+from coordd.client.request_types import ClientRequest
 from coordd.client.routing import KeyHomes, Way, is_moved, next_part, seen_from_outside
 from coordd.client.subscriptions import Subscription
 from coordd.errors import BusyError, MovedError, NoLeaderError, RequestError
@@ -106,11 +106,11 @@ class CoreWithGroups:
         """The cores that the shell connects to groups, beside the first one."""
         return [group.core for group in self.groups.values()]
 
-    def farewells(self) -> list[Ask[ReplyBody]]:
+    def farewells(self) -> list[ClientRequest[ReplyBody]]:
         """Return the requests that give the client's registrations back before it is closed."""
         here = [request_types.leave(self.first.registration)] if self.first.registration else []
         there = [
-            request_types.elsewhere(group.name, request_types.leave(group.core.registration))
+            request_types.remote(group.name, request_types.leave(group.core.registration))
             for group in list(self.groups.values())  # another thread may ask
             if group.core.registration
         ]
@@ -255,9 +255,9 @@ class CoreWithGroups:
         self._away.pop(subscription, self.first).unsubscribe(subscription, now)
 
     def abandon_subscriptions(self) -> list[Subscription]:
-        elsewhere = {**self._away, **self._moving}
+        remote = {**self._away, **self._moving}
         self._away, self._moving = {}, {}
-        return [*self.first.abandon_subscriptions(), *elsewhere]
+        return [*self.first.abandon_subscriptions(), *remote]
 
     def take_views(self) -> list[tuple[Subscription, View | RequestError]]:
         views, self._views = self._views, []

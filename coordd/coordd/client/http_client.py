@@ -23,10 +23,10 @@ from coordd.client import forks, request_types
 from coordd.client._sync.renewer import Renewer
 from coordd.client._sync.shell import begin
 from coordd.client.any_client import AnyClient
-from coordd.client.calls import demand_crossing
-from coordd.client.long_poll import RepeatedReads
+from coordd.client.calls import require_crossing
+from coordd.client.long_poll import LongPoll
 from coordd.client.renewals import watched
-from coordd.client.request_types import Ask
+from coordd.client.request_types import ClientRequest
 from coordd.client.settings import seconds
 from coordd.errors import (
     ConfigError,
@@ -98,7 +98,7 @@ class _HttpsConnection(http.client.HTTPSConnection):
         self.sock = self._tls.wrap_socket(self.sock, server_hostname=self._name or self.host)
 
 
-HttpSubscribed = RepeatedReads
+HttpSubscribed = LongPoll
 """A subscription, as returned by `HttpClient.subscribe`."""
 
 
@@ -161,15 +161,15 @@ class HttpClient(AnyClient):
 
     def close(self) -> None:
         for subscribed in tuple(self._subscribed):
-            subscribed.end()
+            subscribed.close()
         self._pool.shutdown(wait=False, cancel_futures=True)
 
-    def start(self, ask: Ask[T]) -> "Future[T]":
+    def start(self, ask: ClientRequest[T]) -> "Future[T]":
         """Begin a request on a pool of threads, which runs up to 8 at the same time."""
         self._check_process()
         return self._pool.submit(self.ask, ask)
 
-    def ask(self, ask: Ask[T]) -> T:
+    def ask(self, ask: ClientRequest[T]) -> T:
         """Send a request and return its result. Raises: a RequestError, or TransportError if the
         agent can't be reached or does not answer as an agent would."""
         self._check_process()
@@ -184,11 +184,11 @@ class HttpClient(AnyClient):
             raise request_error(reply.code, reply.text, reply.hint)
         return watched(ask, self.renewer.refused).result(reply)
 
-    def _post(self, ask: Ask[T], timeout: float) -> ReplyBody:
+    def _post(self, ask: ClientRequest[T], timeout: float) -> ReplyBody:
         token = self._token if ask.token is None else ask.token
         body = ask.body
         if self._datacenter and not isinstance(body, Elsewhere | DatacentersRequest):
-            demand_crossing(body, ask.server, self._datacenter)
+            require_crossing(body, ask.server, self._datacenter)
             body = elsewhere(self._datacenter, body)
         frame = encode_request(Request(PROTOCOL_VERSION, 1, "", int(timeout * 1000), body))
         headers = self._headers | ({"X-Consul-Token": token} if token else {})
@@ -263,10 +263,10 @@ def _parts(address: str) -> tuple[str, str, str, str]:
     return shown, netloc, quote(unquote(split.path.rstrip("/"))) + PATH, unquote(auth)
 
 
-def _files(folder: Path | None) -> list[Path]:
+def _files(directory: Path | None) -> list[Path]:
     """Return the files in a folder. Raises: ConfigError."""
     found: list[Path] = []
-    _load(folder, lambda path: found.extend(sorted(path.iterdir())))
+    _load(directory, lambda path: found.extend(sorted(path.iterdir())))
     return found
 
 

@@ -41,7 +41,7 @@ from coordd.messages.lock import (
 from coordd.messages.query import ListLocks, Locks
 from coordd.types import Index
 
-_FOR_EVER_MS = 10 * 365 * 86_400_000
+_FOREVER_MS = 10 * 365 * 86_400_000
 _LONGEST_READ_SECONDS = 30.0
 _LONGEST_NAME = 128
 """Longest name of a host and of a user, in characters."""
@@ -178,7 +178,7 @@ def _take(
     deadline = None if wait is None else clock() + wait
     # The servers remove the request from the queue after this time. A waiter without a deadline needs no such
     # limit: if it dies, its session ends.
-    wait_ms = _FOR_EVER_MS if wait is None else int(min(wait * 1000, _FOR_EVER_MS))
+    wait_ms = _FOREVER_MS if wait is None else int(min(wait * 1000, _FOREVER_MS))
     command = AcquireLocks(hold.session, wanted, wait_ms, _user(of.purpose), of.refuse_circle)
     try:
         granted = yield from _ask_for(hold, command)

@@ -23,7 +23,7 @@ PAUSE_SECONDS = 1.0
 _PASSING = (BusyError, NoLeaderError, NotLeaderError, OutcomeUnknownError, TimedOutError, TransportError)
 
 
-class RepeatedReads:
+class LongPoll:
     def __init__(
         self,
         read: Callable[[Index], ReadResult],
@@ -40,7 +40,7 @@ class RepeatedReads:
         self._ended = threading.Event()
         threading.Thread(target=self._run, name="coordd-reads", daemon=True).start()
 
-    def end(self) -> None:
+    def close(self) -> None:
         self._ended.set()
 
     @property

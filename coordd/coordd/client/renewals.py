@@ -21,7 +21,7 @@ from typing import TypeVar
 
 from coordd.client import request_types
 from coordd.client.locks import Hold
-from coordd.client.request_types import Ask
+from coordd.client.request_types import ClientRequest
 from coordd.errors import ConflictError, DeniedError, InvalidError, NotFoundError
 from coordd.messages.client import Renewed, ReplyBody
 from coordd.messages.command import Fence, KvDelete, KvPut, Step
@@ -29,11 +29,11 @@ from coordd.messages.query import Transacted
 
 T = TypeVar("T")
 
-MOST_TOGETHER = 500
+MAX_TOGETHER = 500
 """Number of sessions that one request renews."""
 _ALONG_SHARE = 1 / 6
 """Sessions that are due within this share of their TTL are renewed along with those due now."""
-_MOST_REQUESTS = 8
+_MAX_REQUESTS = 8
 """Number of renewals that may be under way at the same time."""
 _LONGEST_SECONDS = 30.0
 """Longest timeout of a renewal. After that a new request is better, because the client repeats an
@@ -50,7 +50,7 @@ class Renewals:
         self._held: dict[Hold, Callable[[], None]] = {}
         self._sessions: dict[str, dict[str, Hold]] = {}
         """The same locks as session → name → hold."""
-        self._most = MOST_TOGETHER
+        self._maximum = MAX_TOGETHER
         """Number of sessions in one request: 1 if the servers are too old for several."""
         self._asked: list[set[str]] = []
         """The sessions of each request that is under way."""
@@ -118,7 +118,7 @@ class Renewals:
         now = self._clock()
         if now < self._renewal_at:
             return []
-        if len(self._asked) == _MOST_REQUESTS:
+        if len(self._asked) == _MAX_REQUESTS:
             self._renewal_at = math.inf
             return []
         asked = set().union(*self._asked)
@@ -130,11 +130,11 @@ class Renewals:
             self._renewal_at = now + waits[0][0] if waits else math.inf
             return []
         along = dict.fromkeys(hold.session for wait, hold in waits if wait <= _ALONG_SHARE * hold.settings.ttl)
-        sessions = set(islice(along, self._most))
+        sessions = set(islice(along, self._maximum))
         self._asked.append(sessions)
         return [hold for _, hold in waits if hold.session in sessions]
 
-    def ask(self, holds: list[Hold]) -> Ask[Renewed]:
+    def ask(self, holds: list[Hold]) -> ClientRequest[Renewed]:
         """Return the request that renews the sessions of these locks. Its timeout ends when none of
         them could be saved any more, and after `_LONGEST_SECONDS` at the latest."""
         longest = min(max(min(hold.guard.left, hold.settings.ttl) for hold in holds), _LONGEST_SECONDS)
@@ -162,7 +162,7 @@ class Renewals:
                     hold.guard.doubt(f"its renewals are refused: {answer.text}")
             return
         if answer.gone is None and len(holds) > len(of_first):
-            self._most = 1
+            self._maximum = 1
             holds = of_first
         gone = set(answer.gone or ())
         forced = {(lost.session, lost.name): lost.reason for lost in answer.lost}
@@ -181,7 +181,7 @@ class Renewals:
         self._loss_at = -math.inf
 
 
-def watched(ask: Ask[T], refused: Callable[[Fence], None]) -> Ask[T]:
+def watched(ask: ClientRequest[T], refused: Callable[[Fence], None]) -> ClientRequest[T]:
     """Return the same request, but call `refused` for each fence that turns out not to hold."""
     fence, steps = ask.fence, ask.steps
     if fence is None and not steps:

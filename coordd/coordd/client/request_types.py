@@ -1,6 +1,6 @@
 """The requests that a client offers, shared by `Client` and `AsyncClient`. No I/O.
 
-Each function returns an `Ask`: the message to send, and a function that turns the reply into a
+Each function returns an `ClientRequest`: the message to send, and a function that turns the reply into a
 result or raises an error. For example, `client.kv_get("greeting")` is
 `client.ask(kv_get("greeting", "default"))`.
 """
@@ -60,7 +60,7 @@ _reads = msgspec.msgpack.Decoder(Read)
 
 
 @dataclass(frozen=True)
-class Ask(Generic[T]):
+class ClientRequest(Generic[T]):
     """A request, and how to read its reply."""
 
     body: Body
@@ -83,12 +83,12 @@ class Ask(Generic[T]):
             seconds(self.timeout)
 
 
-def request(body: Body, timeout: float | None = None, server: str = "") -> Ask[ReplyBody]:
+def request(body: Body, timeout: float | None = None, server: str = "") -> ClientRequest[ReplyBody]:
     """Send any message, and return the reply as it is."""
-    return Ask(body, _as_it_is, timeout=timeout, server=server)
+    return ClientRequest(body, _as_it_is, timeout=timeout, server=server)
 
 
-def elsewhere(datacenter: str, ask: Ask[T], service: str = "", prepared: str = "") -> Ask[T]:
+def remote(datacenter: str, ask: ClientRequest[T], service: str = "", prepared: str = "") -> ClientRequest[T]:
     """Send a request to a joined datacenter. Its result is the same as if a client there had asked.
 
     The token must be one of that datacenter, but for a read of `service`, where the prepared query `prepared` may lend one.
@@ -97,17 +97,17 @@ def elsewhere(datacenter: str, ask: Ask[T], service: str = "", prepared: str = "
     return replace(ask, body=codec.elsewhere(datacenter, ask.body, service, prepared), numbered=False, server="")
 
 
-def relay(body: Body, token: str, budget: float, server: str = "") -> Ask[ReplyBody]:
+def relay(body: Body, token: str, budget: float, server: str = "") -> ClientRequest[ReplyBody]:
     """Forward another client's request, with that client's token and the time that is left for it."""
-    asked = codec.asked_elsewhere(body) if isinstance(body, Elsewhere) else body
+    asked = codec.asked_remote(body) if isinstance(body, Elsewhere) else body
     wait = asked.wait_ms / 1000 if isinstance(asked, Read) else 0.0
-    return Ask(body, _as_it_is, timeout=budget, token=token, wait=wait, server=server)
+    return ClientRequest(body, _as_it_is, timeout=budget, token=token, wait=wait, server=server)
 
 
-def write(command: Command, *, numbered: bool = True, timeout: float | None = None) -> Ask[Done | LockGrant]:
+def write(command: Command, *, numbered: bool = True, timeout: float | None = None) -> ClientRequest[Done | LockGrant]:
     """Run one command. A write without a number (`numbered=False`) needs no registration of this
     client, but ends with OutcomeUnknownError if its answer is lost. Raises: as `write_body`."""
-    return Ask(write_body(command), written, numbered=numbered, timeout=timeout, fence=_fence_of(command))
+    return ClientRequest(write_body(command), written, numbered=numbered, timeout=timeout, fence=_fence_of(command))
 
 
 def write_body(command: Command) -> Write:
@@ -121,7 +121,7 @@ def write_body(command: Command) -> Write:
     return Write(msgspec.Raw(encoded))
 
 
-def transact(steps: tuple[Step, ...], *, timeout: float | None = None) -> Ask[Transacted | Done]:
+def transact(steps: tuple[Step, ...], *, timeout: float | None = None) -> ClientRequest[Transacted | Done]:
     """Run all steps, or none of them.
 
     The result is usually `Transacted`. Its `errors` say why nothing has changed, for example
@@ -135,7 +135,7 @@ def transact(steps: tuple[Step, ...], *, timeout: float | None = None) -> Ask[Tr
         shown = expect(reply, Written).result
         return shown if isinstance(shown, Transacted) else expect(written(reply), Done)
 
-    return Ask(write_body(Transaction(steps)), result, numbered=True, timeout=timeout, steps=steps)
+    return ClientRequest(write_body(Transaction(steps)), result, numbered=True, timeout=timeout, steps=steps)
 
 
 def read(
@@ -146,12 +146,12 @@ def read(
     index: Index = 0,
     wait: float = 0.0,
     timeout: float | None = None,
-) -> Ask[ReadResult]:
-    body = demand_readable(Read(query, consistency, int(seconds(max_stale) * 1000), index, int(seconds(wait) * 1000)))
-    return Ask(body, lambda reply: expect(reply, ReadResult), wait=wait if index else 0.0, timeout=timeout)
+) -> ClientRequest[ReadResult]:
+    body = require_readable(Read(query, consistency, int(seconds(max_stale) * 1000), index, int(seconds(wait) * 1000)))
+    return ClientRequest(body, lambda reply: expect(reply, ReadResult), wait=wait if index else 0.0, timeout=timeout)
 
 
-def demand_readable(body: Read) -> Read:
+def require_readable(body: Read) -> Read:
     """Raise InvalidError if servers could not decode the request, and so would not answer."""
     try:
         _reads.decode(_encoder.encode(body))
@@ -160,11 +160,11 @@ def demand_readable(body: Read) -> Read:
     return body
 
 
-def kv_get(key: str, consistency: Consistency) -> Ask[KvPair | None]:
+def kv_get(key: str, consistency: Consistency) -> ClientRequest[KvPair | None]:
     def result(reply: ReplyBody) -> KvPair | None:
         return next(iter(expect(expect(reply, ReadResult).value, KvPairs).pairs), None)
 
-    return Ask(demand_readable(Read(KvGet(key), consistency)), result)
+    return ClientRequest(require_readable(Read(KvGet(key), consistency)), result)
 
 
 def kv_put(
@@ -176,19 +176,19 @@ def kv_put(
     acquire: str | None = None,
     release: str | None = None,
     fence: Fence | None = None,
-) -> Ask[Done]:
+) -> ClientRequest[Done]:
     if not isinstance(value, str | bytes | bytearray | memoryview):
         raise InvalidError(f"the value of key {key!r} must be text or bytes, not {type(value).__name__}")
     return _done(KvPut(key, value.encode() if isinstance(value, str) else value, flags, cas, acquire, release, fence))
 
 
-def kv_delete(key: str, *, cas: Index | None = None, fence: Fence | None = None) -> Ask[Done]:
+def kv_delete(key: str, *, cas: Index | None = None, fence: Fence | None = None) -> ClientRequest[Done]:
     return _done(KvDelete(key, cas, fence))
 
 
 def create_session(
     node: str, *, ttl: float, lock_delay: float, behavior: SessionBehavior, name: str, checks: tuple[str, ...]
-) -> Ask[str]:
+) -> ClientRequest[str]:
     """Create a session, whose id is chosen here: a repeated request must not create another."""
     session = str(uuid.uuid4())
     times = int(seconds(ttl) * 1000), int(seconds(lock_delay) * 1000)
@@ -198,30 +198,30 @@ def create_session(
         written(reply)
         return session
 
-    return Ask(write_body(command), result, numbered=True)
+    return ClientRequest(write_body(command), result, numbered=True)
 
 
-def renew_session(session: str, timeout: float | None = None) -> Ask[float]:
-    return Ask(RenewSession(session), lambda reply: expect(reply, Renewed).ttl_ms / 1000, timeout=timeout)
+def renew_session(session: str, timeout: float | None = None) -> ClientRequest[float]:
+    return ClientRequest(RenewSession(session), lambda reply: expect(reply, Renewed).ttl_ms / 1000, timeout=timeout)
 
 
-def renew_sessions(sessions: Sequence[str], timeout: float | None = None) -> Ask[Renewed]:
+def renew_sessions(sessions: Sequence[str], timeout: float | None = None) -> ClientRequest[Renewed]:
     """Renew several sessions. An old server renews only the first, and `Renewed.gone` is None."""
     first, *others = sessions
-    return Ask(RenewSession(first, tuple(others)), lambda reply: expect(reply, Renewed), timeout=timeout)
+    return ClientRequest(RenewSession(first, tuple(others)), lambda reply: expect(reply, Renewed), timeout=timeout)
 
 
-def leave(client: int) -> Ask[ReplyBody]:
+def leave(client: int) -> ClientRequest[ReplyBody]:
     """Return the client's registration. The timeout is short, because it expires anyway."""
     return request(Keepalive(client, leaving=True), _LEAVE_SECONDS)
 
 
-def servers() -> Ask[Servers]:
-    return Ask(ServersRequest(), lambda reply: expect(reply, Servers))
+def servers() -> ClientRequest[Servers]:
+    return ClientRequest(ServersRequest(), lambda reply: expect(reply, Servers))
 
 
-def info(server: str) -> Ask[Info]:
-    return Ask(InfoRequest(), lambda reply: expect(reply, Info), server=server)
+def info(server: str) -> ClientRequest[Info]:
+    return ClientRequest(InfoRequest(), lambda reply: expect(reply, Info), server=server)
 
 
 R = TypeVar("R")
@@ -238,8 +238,10 @@ def _as_it_is(reply: ReplyBody) -> ReplyBody:
     return reply
 
 
-def _done(command: Command) -> Ask[Done]:
-    return Ask(write_body(command), lambda reply: expect(written(reply), Done), numbered=True, fence=_fence_of(command))
+def _done(command: Command) -> ClientRequest[Done]:
+    return ClientRequest(
+        write_body(command), lambda reply: expect(written(reply), Done), numbered=True, fence=_fence_of(command)
+    )
 
 
 def _fence_of(command: Command) -> Fence | None:

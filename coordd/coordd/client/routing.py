@@ -25,7 +25,7 @@ from msgspec.structs import replace
 
 from coordd.errors import MovedError, RequestError
 from coordd.messages.client import Body, Read, ReadResult, ReplyBody, View, Write, Written
-from coordd.messages.codec import asked_elsewhere
+from coordd.messages.codec import asked_remote
 from coordd.messages.command import Command, Failure, command_decoder
 from coordd.messages.datacenter import Elsewhere
 from coordd.messages.entry import UNREADABLE
@@ -94,7 +94,7 @@ class KeyHomes:
         return Way(group, _with_index_of(body, group.number), following)
 
     def _by_name(self, body: Elsewhere) -> Way:
-        group, asked = self.groups.get(body.datacenter), asked_elsewhere(body)
+        group, asked = self.groups.get(body.datacenter), asked_remote(body)
         return Way(None, body) if group is None or asked is None else Way(group, asked)
 
     def _page(self, body: Read, query: KvList) -> tuple[Read, str]:

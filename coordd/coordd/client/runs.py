@@ -14,7 +14,7 @@ import msgspec
 
 from coordd.messages.query import KvPair
 
-_MOST_TURNS, _MOST_BYTES = 1000, 64 * 1024
+_MAX_TURNS, _MAX_BYTES = 1000, 64 * 1024
 
 
 def last_key(name: str) -> str:
@@ -34,8 +34,8 @@ def are_done(last: KvPair | None, turns: KvPair | None) -> tuple[str, ...]:
 
 
 def with_turn(done: tuple[str, ...], turn: str) -> bytes:
-    kept = [*(one for one in done if one != turn), turn][-_MOST_TURNS:]
-    while len(encoded := msgspec.json.encode(kept)) > _MOST_BYTES and len(kept) > 1:
+    kept = [*(one for one in done if one != turn), turn][-_MAX_TURNS:]
+    while len(encoded := msgspec.json.encode(kept)) > _MAX_BYTES and len(kept) > 1:
         del kept[: len(kept) // 2]
     return encoded
 

@@ -19,7 +19,7 @@ from collections.abc import Callable
 import msgspec
 
 from coordd.client import request_types
-from coordd.client.request_types import Ask
+from coordd.client.request_types import ClientRequest
 from coordd.client.steps import Steps
 from coordd.errors import ConflictError, LockLostError, LockTakenError
 from coordd.messages.command import Done
@@ -128,6 +128,6 @@ def _not_alone(name: str, places: int) -> ConflictError:
     return ConflictError(f"{name!r} is used as a lock for one, not as one with {places} places")
 
 
-def _write(name: str, places: int, holders: set[str], lock: KvPair | None) -> Ask[Done]:
+def _write(name: str, places: int, holders: set[str], lock: KvPair | None) -> ClientRequest[Done]:
     value = msgspec.json.encode(_Places(places, dict.fromkeys(sorted(holders), True)))
     return request_types.kv_put(f"{name}/.lock", value, flags=FLAGS, cas=lock.modify_index if lock else 0)

@@ -235,7 +235,7 @@ class Doubt:
     def begin(self, now: float) -> None:
         self._since = now if self._since is None else self._since
 
-    def end(self) -> None:
+    def close(self) -> None:
         self._since, self._reported = None, False
         self._lists.clear()
 

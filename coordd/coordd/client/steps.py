@@ -1,6 +1,6 @@
 """Procedures that need several requests, as generators without I/O.
 
-A procedure yields each request (`Ask`) and is resumed with its result, or with its error:
+A procedure yields each request (`ClientRequest`) and is resumed with its result, or with its error:
 
     def move(old: str, new: str) -> Steps[None]:
         pair = yield request_types.kv_get(old, "default")
@@ -13,8 +13,8 @@ asyncio.
 from collections.abc import Generator
 from typing import Any, TypeAlias, TypeVar
 
-from coordd.client.request_types import Ask
+from coordd.client.request_types import ClientRequest
 
 T = TypeVar("T")
-Steps: TypeAlias = Generator[Ask[Any], Any, T]
+Steps: TypeAlias = Generator[ClientRequest[Any], Any, T]
 """A generator that yields requests, is sent their results, and returns a T."""

@@ -9,7 +9,7 @@ from lark.exceptions import UnexpectedInput, UnexpectedToken, VisitError
 
 from coordd.errors import InvalidError
 from coordd.expressions.patterns import compile_pattern
-from coordd.expressions.schema import MAX_DEPTH, Flag, Items, Leaf, Map, Number, Shape, Test, Text, Texts
+from coordd.expressions.schema import MAX_DEPTH, Flag, Items, Leaf, Map, Number, Shape, Strings, Test, Text
 
 _ESCAPED = re.compile(
     r"""([^\\]|\\([abfnrtv\\"]|x[0-9a-fA-F]{2}|[0-3][0-7]{2}|u[0-9a-fA-F]{4}|U[0-9a-fA-F]{8}))*+""", re.DOTALL
@@ -238,8 +238,8 @@ _LEAVES: dict[tuple[Any, str], Callable[[str], Test]] = {
     (Text, "Is Empty"): _is_empty,
     (Number, "Equal"): _same_number,
     (Flag, "Equal"): _same_flag,
-    (Texts, "In"): _one_of,
-    (Texts, "Is Empty"): _is_empty,
+    (Strings, "In"): _one_of,
+    (Strings, "Is Empty"): _is_empty,
     (Map, "In"): _one_of,
     (Map, "Is Empty"): _is_empty,
     (Items, "Is Empty"): _is_empty,

@@ -140,7 +140,7 @@ class _Translation:
     def _add(self, size: int) -> None:
         self._size, self._last = self._size + self._last, size
 
-    def _demand_small(self, repetition: str) -> None:
+    def _require_small(self, repetition: str) -> None:
         if sum(one.size for one in self._groups) + self._size + self._last > _MAX_SIZE:
             raise _fault("invalid repeat count", repetition)
 
@@ -151,11 +151,11 @@ class _Translation:
         self._at = found.end() if found else begin + 1
         sign = text[begin : self._at]
         if found is not None:
-            least, most = int(found[1]), int(found[3] or found[1])
-            if max(least, most) > _MAX_REPEAT or most < least:
+            minimum, maximum = int(found[1]), int(found[3] or found[1])
+            if max(minimum, maximum) > _MAX_REPEAT or maximum < minimum:
                 raise _fault("invalid repeat count", sign)
-            self._last *= max(1, most)
-            self._demand_small(sign)
+            self._last *= max(1, maximum)
+            self._require_small(sign)
         is_lazy = text.startswith("?", self._at)
         self._at += is_lazy
         return sign + "?" * (is_lazy != ("U" in self._flags))

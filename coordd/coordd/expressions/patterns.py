@@ -12,7 +12,7 @@ import regex
 from coordd.errors import InvalidError
 from coordd.expressions.pattern_syntax import translate
 
-MOST_SECONDS = 0.01
+MAX_SECONDS = 0.01
 """Processor time of this thread for one search. Matching a name takes microseconds."""
 MAX_LENGTH = 1024
 _REFERENCE = re.compile(r"\$(?:\$|(\w+)|\{(\w+)\})")
@@ -20,9 +20,9 @@ _SLOW = "the regular expression takes too long: write it without nested repetiti
 
 
 class Pattern:
-    def __init__(self, text: str, most_seconds: float = MOST_SECONDS) -> None:
+    def __init__(self, text: str, max_seconds: float = MAX_SECONDS) -> None:
         """Compile an expression. Raises: InvalidError."""
-        self._most_seconds = most_seconds
+        self._max_seconds = max_seconds
         if len(text) > MAX_LENGTH:
             raise InvalidError(f"error parsing regexp: expression has more than {MAX_LENGTH} characters")
         try:
@@ -71,9 +71,9 @@ class Pattern:
         began = time.thread_time()
         while True:
             try:
-                return self._compiled.search(text, at, timeout=self._most_seconds)
+                return self._compiled.search(text, at, timeout=self._max_seconds)
             except TimeoutError as error:  # `regex` counts the time of all threads, so only this thread's decides
-                if time.thread_time() - began >= self._most_seconds:
+                if time.thread_time() - began >= self._max_seconds:
                     self._is_slow = True
                     raise InvalidError(_SLOW) from error
 
@@ -87,18 +87,18 @@ def _referred(found: regex.Match[str], reference: re.Match[str]) -> str:
     return ""
 
 
-def compile_pattern(text: str, most_seconds: float = MOST_SECONDS) -> Pattern:
+def compile_pattern(text: str, max_seconds: float = MAX_SECONDS) -> Pattern:
     """Return the pattern of an expression. Results are cached. Raises: InvalidError."""
-    known = _known(text, most_seconds)
+    known = _known(text, max_seconds)
     if isinstance(known, str):
         raise InvalidError(known)
     return known
 
 
 @lru_cache(maxsize=1024)
-def _known(text: str, most_seconds: float) -> Pattern | str:
+def _known(text: str, max_seconds: float) -> Pattern | str:
     """Return the pattern, or the reason why it is refused, from a cache."""
     try:
-        return Pattern(text, most_seconds)
+        return Pattern(text, max_seconds)
     except InvalidError as error:
         return error.text

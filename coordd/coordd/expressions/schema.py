@@ -19,7 +19,7 @@ class Leaf(Enum):
 Text: Final = Leaf.TEXT
 Number: Final = Leaf.NUMBER
 Flag: Final = Leaf.FLAG
-Texts: Final = Leaf.TEXTS
+Strings: Final = Leaf.TEXTS
 
 
 class Map(NamedTuple):

@@ -16,7 +16,7 @@ import msgspec
 from coordd.client import request_types
 from coordd.errors import CoorddError
 from coordd.gateway.local_server import OwnServer
-from coordd.gateway.wan_link import Line
+from coordd.gateway.wan_link import WanLink
 from coordd.messages.client import Write
 from coordd.messages.command import encode
 from coordd.messages.datacenter import Datacenters, DatacentersRequest, RenewDatacenter
@@ -28,7 +28,7 @@ _AGAIN_SECONDS = 60.0
 
 
 class AddressTeller:
-    def __init__(self, here: OwnServer, lines: dict[str, Line]) -> None:
+    def __init__(self, here: OwnServer, lines: dict[str, WanLink]) -> None:
         self._here = here
         self._lines = lines
         self._told: dict[str, tuple[RenewDatacenter, float]] = {}
@@ -40,7 +40,7 @@ class AddressTeller:
             if self._here.leads:
                 await asyncio.gather(*(self._look_after(line) for line in list(self._lines.values()) if line.up))
 
-    async def _look_after(self, line: Line) -> None:
+    async def _look_after(self, line: WanLink) -> None:
         with suppress(CoorddError):  # the next look tries again; datacenters of an earlier version refuse
             token, now = line.joined.token, time.monotonic()
             reply = await line.ask(DatacentersRequest(), token, _BUDGET_SECONDS)

@@ -25,12 +25,12 @@ from coordd.errors import CoorddError, InternalError, InvalidError, NoPathError,
 from coordd.gateway import failover
 from coordd.gateway.addresses import AddressTeller
 from coordd.gateway.local_server import OwnServer
-from coordd.gateway.mirror import Copier
-from coordd.gateway.stale_cache import LastAnswers
-from coordd.gateway.wan_link import NO_PATH, Line
+from coordd.gateway.mirror import Mirror
+from coordd.gateway.stale_cache import StaleCache
+from coordd.gateway.wan_link import NO_PATH, WanLink
 from coordd.messages import gateway
 from coordd.messages.client import Body, Error, Read, ReplyBody
-from coordd.messages.codec import asked_elsewhere
+from coordd.messages.codec import asked_remote
 from coordd.messages.datacenter import Elsewhere
 from coordd.transport.pipe import Pipe, await_end
 
@@ -41,11 +41,11 @@ _encoder = msgspec.msgpack.Encoder()
 
 
 class Gateway:
-    def __init__(self, pipe: Pipe, answers: LastAnswers) -> None:
+    def __init__(self, pipe: Pipe, answers: StaleCache) -> None:
         self._pipe = pipe
         self._answers = answers
         self.here = OwnServer(pipe)
-        self._lines: dict[str, Line] = {}
+        self._lines: dict[str, WanLink] = {}
         self._odd: dict[str, gateway.Line] = {}
         """Datacenters to which there can be no line, because of what is known of them."""
         self._tasks: dict[int, asyncio.Task[None]] = {}
@@ -61,7 +61,7 @@ class Gateway:
     async def run(self) -> None:
         beside = [
             self._loop.create_task(work)
-            for work in (Copier(self.here, self._lines).run(), AddressTeller(self.here, self._lines).run())
+            for work in (Mirror(self.here, self._lines).run(), AddressTeller(self.here, self._lines).run())
         ]
         try:
             await self._serve()
@@ -119,7 +119,7 @@ class Gateway:
         for name, one in wanted.items():
             if name not in self._lines:
                 try:
-                    self._lines[name] = Line(one)
+                    self._lines[name] = WanLink(one)
                 except CoorddError as error:  # an address or key that can't be one: the other lines go on
                     self._odd[name] = gateway.Line(name, False, 0, -1, str(error), ())
 
@@ -136,7 +136,7 @@ class Gateway:
         line = self._lines.get(asked.datacenter)
         if line is None:
             raise NoPathError(NO_PATH)
-        body: Body | None = asked_elsewhere(Elsewhere(asked.datacenter, asked.body))
+        body: Body | None = asked_remote(Elsewhere(asked.datacenter, asked.body))
         if body is None:
             raise InvalidError("this request can't be read, or asks one datacenter to ask another")
         if not asked.service:
@@ -144,7 +144,7 @@ class Gateway:
         read, authorizer = failover.request(asked, body)
         return failover.filtered(await self._forward(line, read, line.joined.token, asked), authorizer)
 
-    async def _forward(self, line: Line, body: Body, token: str, asked: gateway.Ask) -> ReplyBody:
+    async def _forward(self, line: WanLink, body: Body, token: str, asked: gateway.Ask) -> ReplyBody:
         budget = asked.budget_ms / 1000
         if isinstance(body, Read) and (asked.choice is not None or body.consistency == "stale"):
             return await self._answers.read(line, body, token, budget, asked.choice)
@@ -164,7 +164,7 @@ class Gateway:
             self._loop.remove_writer(self._pipe.poll_target)
 
 
-def _goes_on(line: Line, new: gateway.Joined) -> bool:
+def _goes_on(line: WanLink, new: gateway.Joined) -> bool:
     """Return whether the line can stay. While it is up, its client follows the servers by itself."""
     old, found = line.joined, line.cluster_id
     return (found, old.token) == (new.cluster_id or found, new.token) and (line.up or old.servers == new.servers)
@@ -180,7 +180,7 @@ def _error(error: Exception) -> Error:
 
 
 async def serve(end: socket.socket, answers: Path) -> None:
-    await Gateway(Pipe(end), LastAnswers(answers)).run()
+    await Gateway(Pipe(end), StaleCache(answers)).run()
 
 
 def main() -> None:

@@ -16,15 +16,15 @@ from contextlib import suppress
 
 import msgspec
 
-from coordd.backoff import Pause
+from coordd.backoff import Backoff
 from coordd.client import request_types
 from coordd.errors import CoorddError, NoPathError, OutcomeUnknownError, TimedOutError, TransportError
 from coordd.gateway.local_server import OwnServer
-from coordd.gateway.wan_link import NO_PATH, Line
+from coordd.gateway.wan_link import NO_PATH, WanLink
 from coordd.messages.client import Body, Read, ReadResult, ReplyBody, Write, Written
 from coordd.messages.command import Done, Failure, encode
 from coordd.messages.groups import EndMove
-from coordd.messages.mirror import MOST_TROUBLE, Copies, CopyInfo, CopyKeys, CopyPart, ListCopies, ReadCopy, YieldKeys
+from coordd.messages.mirror import MAX_TROUBLE, Copies, CopyInfo, CopyKeys, CopyPart, ListCopies, ReadCopy, YieldKeys
 
 BYTES_PER_SECOND = 16 << 20
 _LOOK_SECONDS = 0.5
@@ -45,14 +45,14 @@ def rest_after(size: int, worked: float) -> float:
     return max(size / BYTES_PER_SECOND, min(worked, _LONGEST_PAUSE_SECONDS))
 
 
-class _ElsewhereError(Exception):
+class _RemoteError(Exception):
     """The other side could not be asked, or has refused."""
 
 
-class Copier:
+class Mirror:
     """`lines` has the line to each datacenter."""
 
-    def __init__(self, here: OwnServer, lines: dict[str, Line]) -> None:
+    def __init__(self, here: OwnServer, lines: dict[str, WanLink]) -> None:
         self._here = here
         self._lines = lines
         self._tasks: dict[tuple[str, str, bool], asyncio.Task[None]] = {}
@@ -87,7 +87,7 @@ class Copier:
             await self._steps(prefix)
 
     async def _steps(self, prefix: str) -> None:
-        index, pause = 0, Pause(_PAUSE_SECONDS, _LONGEST_PAUSE_SECONDS)
+        index, pause = 0, Backoff(_PAUSE_SECONDS, _LONGEST_PAUSE_SECONDS)
         while (found := await self._listed(prefix)) and not found[0].stopped:
             copy = found[0]
             try:
@@ -100,8 +100,8 @@ class Copier:
                 else:
                     index = await self._next(copy, index if copy.whole else 0)
                 pause.reset()
-            except _ElsewhereError as error:
-                index, text = 0, str(error)[:MOST_TROUBLE]
+            except _RemoteError as error:
+                index, text = 0, str(error)[:MAX_TROUBLE]
                 if text != copy.trouble:
                     await self._here.write(CopyKeys(prefix, copy.datacenter, trouble=text))
                 await asyncio.sleep(pause.next())
@@ -116,7 +116,7 @@ class Copier:
         body = Read(ReadCopy(copy.prefix, copy.position), index=index, wait_ms=int(wait * 1000))
         reply = await self._ask(copy.datacenter, body, wait + _BUDGET_SECONDS)
         if not (isinstance(reply, ReadResult) and isinstance(part := reply.value, CopyPart)):
-            raise _ElsewhereError("the answer from there makes no sense")
+            raise _RemoteError("the answer from there makes no sense")
         now, line = time.monotonic(), self._lines.get(copy.datacenter)
         worked = 0.0 if wait or line is None else now - asked_at - line.state.round_trip_us / 1e6
         self._rest_until = max(self._rest_until, now) + rest_after(len(_encoder.encode(part)), worked)
@@ -130,7 +130,7 @@ class Copier:
         result = reply.result if isinstance(reply, Written) else None
         if not (isinstance(result, Done) and result.ok):
             later = f"{copy.datacenter} knows of a later promotion"
-            raise _ElsewhereError(_said(copy.datacenter, result.text) if isinstance(result, Failure) else later)
+            raise _RemoteError(_said(copy.datacenter, result.text) if isinstance(result, Failure) else later)
         if copy.trouble or time.time() - copy.heard_at / 1e9 > 2 * _WAIT_SECONDS:
             await self._here.write(CopyKeys(copy.prefix, copy.datacenter, at=time.time_ns()))
         return result.version
@@ -139,13 +139,13 @@ class Copier:
         """Ask another datacenter with this cluster's token. Raises: _ElsewhereError."""
         line = self._lines.get(datacenter)
         if line is None:
-            raise _ElsewhereError(NO_PATH)
+            raise _RemoteError(NO_PATH)
         try:
             return await line.ask(body, line.joined.token, budget)
         except (NoPathError, OutcomeUnknownError, TimedOutError, TransportError) as error:
-            raise _ElsewhereError(str(error)) from error
+            raise _RemoteError(str(error)) from error
         except CoorddError as error:
-            raise _ElsewhereError(_said(datacenter, str(error))) from error
+            raise _RemoteError(_said(datacenter, str(error))) from error
 
 
 def _said(datacenter: str, text: str) -> str:

@@ -25,7 +25,7 @@ import msgspec
 
 from coordd.access.builtin import ANONYMOUS
 from coordd.errors import BusyError, CoorddError, NoPathError
-from coordd.gateway.wan_link import NO_PATH, Line
+from coordd.gateway.wan_link import NO_PATH, WanLink
 from coordd.messages.client import Read, ReadResult, View
 from coordd.messages.entry import UNREADABLE
 from coordd.messages.prepared_query import PreparedQuery
@@ -35,7 +35,7 @@ from coordd.quotas import Caller, OverShareError, Places, Share
 from coordd.services.query_selection import chosen
 from coordd.types import Index
 
-MOST_BYTES = 32 * 1024 * 1024
+MAX_BYTES = 32 * 1024 * 1024
 _OVERHEAD_BYTES = 8 * 1024
 _OF_TOKEN = Share(1 / 4, "with this token", binds_trusted=True)
 _OF_EMPTY = Share(1 / 16, "without content", binds_trusted=True)
@@ -81,7 +81,7 @@ class _Kept:
         self.changed = asyncio.Event()
         """Set when the result or the error changes. Another event takes its place then."""
         self.used_at = time.monotonic()
-        self.line: Line | None = None
+        self.line: WanLink | None = None
         self.task: asyncio.Task[None] | None = None
 
     def wake(self) -> None:
@@ -89,17 +89,17 @@ class _Kept:
         self.changed = asyncio.Event()
 
 
-class LastAnswers:
+class StaleCache:
     def __init__(self, path: Path | None) -> None:
         self._path = path
         self._kept: OrderedDict[bytes, _Kept] = OrderedDict()
         """The one that was used last stands at the end."""
         self._old = {one.key: one for one in _load(path)} if path is not None else {}
         self._is_dirty = False
-        self._places = Places(MOST_BYTES, "bytes")
+        self._places = Places(MAX_BYTES, "bytes")
 
     async def read(
-        self, line: Line, read: Read, token: str, budget: float, choice: PreparedQuery | None = None
+        self, line: WanLink, read: Read, token: str, budget: float, choice: PreparedQuery | None = None
     ) -> ReadResult:
         """Answer a `stale` read. With an index, wait for a later change of the result. With
         `choice`, return only the instances that this prepared query chooses. Raises: NoPathError if
@@ -113,7 +113,7 @@ class LastAnswers:
             if not (kept.readers or kept.room[1]):
                 self._end(kept)
 
-    async def _read(self, kept: _Kept, line: Line, read: Read, budget: float) -> _Result:
+    async def _read(self, kept: _Kept, line: WanLink, read: Read, budget: float) -> _Result:
         wait = read.wait_ms / 1000 if read.index else 0.0
         until = time.monotonic() + min(wait, 0.9 * budget)
         while True:
@@ -149,7 +149,7 @@ class LastAnswers:
             return
         self._is_dirty = False
         oldest = time.time() - _KEPT_SECONDS
-        saved, room = list[Saved](), MOST_BYTES
+        saved, room = list[Saved](), MAX_BYTES
         for one in (*filter(None, map(_as_saved, reversed(self._kept.values()))), *reversed(self._old.values())):
             room -= _OVERHEAD_BYTES + len(one.value)
             if one.known_at > oldest and room >= 0:
@@ -160,14 +160,14 @@ class LastAnswers:
                 file.write(_encoder.encode(saved[::-1]))
             aside.replace(self._path)
 
-    def leave(self, line: Line) -> None:
+    def leave(self, line: WanLink) -> None:
         """Follow nothing over this line any more. The next line there gets what was known."""
         for kept in [kept for kept in self._kept.values() if kept.line is line]:
             if (saved := _as_saved(kept)) is not None and kept.error is None:
                 self._old[kept.key] = saved
             self._end(kept)
 
-    def _find(self, line: Line, query: Query, token: str) -> _Kept:
+    def _find(self, line: WanLink, query: Query, token: str) -> _Kept:
         key = _key(line, query, token)
         kept = self._kept.get(key)
         if kept is None:
@@ -188,7 +188,7 @@ class LastAnswers:
         self._places.leave(*kept.room)
         token, empty = (_OF_TOKEN, kept.token), (_OF_EMPTY, "")
         caller, size = (empty, token) if is_empty else (token,), kept.overhead + len(result.value)
-        size = min(size, int(_OF_TOKEN.part * MOST_BYTES))
+        size = min(size, int(_OF_TOKEN.part * MAX_BYTES))
         kept.room, kept.result = ((), 0), result
         while True:
             try:
@@ -203,7 +203,7 @@ class LastAnswers:
                 self._end((unused or others)[0])
         kept.room = caller, size
 
-    async def _follow(self, kept: _Kept, line: Line, query: Query, token: str) -> None:
+    async def _follow(self, kept: _Kept, line: WanLink, query: Query, token: str) -> None:
         try:
             async with contextlib.aclosing(line.client.subscribe(query, token=token)) as views:
                 async for view in views:
@@ -227,7 +227,7 @@ class LastAnswers:
         self._is_dirty = True
 
 
-def _shown(kept: _Kept, result: _Result, line: Line, choice: PreparedQuery | None) -> ReadResult:
+def _shown(kept: _Kept, result: _Result, line: WanLink, choice: PreparedQuery | None) -> ReadResult:
     value: Any = msgspec.Raw(result.value)
     if choice is not None:
         value = Health(chosen(choice, _health.decode(result.value)))
@@ -248,7 +248,7 @@ def _result(view: View) -> _Result:
     return _Result(_encoder.encode(view.value), view.changed or view.index, view.filtered)
 
 
-def _key(line: Line, query: Query, token: str) -> bytes:
+def _key(line: WanLink, query: Query, token: str) -> bytes:
     asked = _encoder.encode([line.joined.name, line.joined.cluster_id, query, token])
     return hashlib.sha256(asked).digest()
 
@@ -257,6 +257,6 @@ def _load(path: Path) -> Iterable[Saved]:
     """Read the file. One that is missing or damaged counts as empty."""
     try:
         content = path.read_bytes()
-        return _saved.decode(content) if len(content) <= 2 * MOST_BYTES else []
+        return _saved.decode(content) if len(content) <= 2 * MAX_BYTES else []
     except (OSError, *UNREADABLE):
         return []

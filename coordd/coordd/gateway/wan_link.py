@@ -43,7 +43,7 @@ _BOUND_TO_A_SERVER = (Subscribe, Credit, Unsubscribe, AgentBeat, SaveRequest, Fo
 """Requests that belong to a connection with one server, and so can't be passed on."""
 
 
-class Line:
+class WanLink:
     """One datacenter. It is used on one event loop."""
 
     def __init__(self, joined: gateway.Joined) -> None:

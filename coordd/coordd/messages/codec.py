@@ -72,7 +72,7 @@ def elsewhere(datacenter: str, body: Body, service: str = "", prepared: str = ""
     return Elsewhere(datacenter, msgspec.Raw(_encoder.encode(body)), service, prepared)
 
 
-def asked_elsewhere(request: Elsewhere) -> Body | None:
+def asked_remote(request: Elsewhere) -> Body | None:
     """Return what the other datacenter is asked for. None if it can't be read, or if it is to be
     passed on once more, which no datacenter does."""
     try:

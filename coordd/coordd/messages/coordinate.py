@@ -16,8 +16,8 @@ import msgspec
 from coordd.messages.shapes import CommandOfLevel2, Wire
 
 DIMENSIONS = 8
-MOST_ERROR = 1.5
-LEAST_HEIGHT = 10e-6
+MAX_ERROR = 1.5
+MIN_HEIGHT = 10e-6
 LONGEST_ROUND_TRIP = 10.0
 """Seconds. A longer round trip says nothing about the distance."""
 _ERROR_WEIGHT = _POSITION_WEIGHT = 0.25
@@ -31,10 +31,10 @@ class Coordinate(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
     """A position, in seconds. It is part of commands and replies, so it never gets another field."""
 
     vector: Vector = (0.0,) * DIMENSIONS
-    error: float = MOST_ERROR
+    error: float = MAX_ERROR
     """How far estimates with this position are off, as a share."""
     adjustment: float = 0.0
-    height: float = LEAST_HEIGHT
+    height: float = MIN_HEIGHT
 
 
 ORIGIN = Coordinate()
@@ -94,5 +94,5 @@ def moved(own: Coordinate, other: Coordinate, seconds: float, uniform: Callable[
         length = math.hypot(*away) or 1.0
         direction, height = tuple(value / length for value in away), own.height
     vector = tuple(value + force * along for value, along in zip(own.vector, direction, strict=True))
-    new = Coordinate(vector, min(error, MOST_ERROR), own.adjustment, max(height, LEAST_HEIGHT))
+    new = Coordinate(vector, min(error, MAX_ERROR), own.adjustment, max(height, MIN_HEIGHT))
     return new if coordinate_fault(new) is None else own

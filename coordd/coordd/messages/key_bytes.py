@@ -22,7 +22,7 @@ _OTHER = re.compile("[\0\udc80-\udcff\U0010fe00-\U0010feff]")
 _AS_READ = {BYTES + byte: chr(byte if byte < 0x80 else 0xDC00 + byte) for byte in range(256)}
 _NOT_IN_ORDER = re.compile("[\0\U0010fe00-\U0010ffff]")
 _LAST, _SURROGATES = 0x10FFFF, range(0xD800, 0xE000)
-_MOST_KNOWN = 256
+_MAX_KNOWN = 256
 """How many ranges are remembered. Each change asks several times for those that somebody watches."""
 _MAX_CACHED_LENGTH = 4_200
 """Fits two bounds as long as the longest key. Clients may send far longer ones."""
@@ -31,7 +31,7 @@ T = TypeVar("T")
 
 
 def _cached_if_short(function: Callable[[str, str], T]) -> Callable[[str, str], T]:
-    cached = lru_cache(_MOST_KNOWN)(function)
+    cached = lru_cache(_MAX_KNOWN)(function)
 
     @wraps(function)
     def call(key: str, end: str) -> T:

@@ -32,7 +32,7 @@ import msgspec
 from coordd.messages.shapes import CommandOfLevel5, RecordShape, Row, Wire
 from coordd.types import Index
 
-MOST_OPERATIONS = 128
+MAX_OPERATIONS = 128
 """Limit for each list of a `Choice`, as in etcd."""
 READ_FROM_HISTORY = "read them from the history after the change"
 """Ends the error for previous values that are too large for a reply, if the history can hold them."""
@@ -166,7 +166,7 @@ class Choice(RecordShape, frozen=True, tag="c"):
     It takes effect as a whole or not at all. Each operation sees the effects of those before it.
     Limits (`invalid` if exceeded):
 
-    - Each list has at most `MOST_OPERATIONS` operations.
+    - Each list has at most `MAX_OPERATIONS` operations.
     - No key may be put twice, or put and deleted, in one run.
     - All ranges together have at most 100,000 keys and 1 GiB of values.
     - Values that are compared have at most 64 MiB in all, counted once for each comparison. The

@@ -20,7 +20,7 @@ from coordd.messages.shapes import CommandOfLevel1, CommandOfLevel5, RecordShape
 from coordd.messages.versioned_fields import since
 from coordd.types import Index
 
-MOST_LOCKS = 32
+MAX_LOCKS = 32
 """Limit for one request."""
 
 

@@ -17,10 +17,10 @@ import msgspec
 from coordd.messages.shapes import CommandOfLevel7, RecordShape, Row, Wire
 from coordd.types import Index
 
-MOST_TROUBLE = 256
+MAX_TROUBLE = 256
 _Count = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
-MOST_EPOCHS = 1 << 40
-_Epoch = Annotated[int, msgspec.Meta(ge=0, le=MOST_EPOCHS)]
+MAX_EPOCHS = 1 << 40
+_Epoch = Annotated[int, msgspec.Meta(ge=0, le=MAX_EPOCHS)]
 
 
 class CopiedTo(RecordShape, frozen=True):

@@ -8,7 +8,7 @@ from coordd.messages.keyspace import SetHistory
 from coordd.messages.shapes import CommandOfLevel7, CommandOfLevel9, RecordShape, Row, Wire
 from coordd.types import Index, Term
 
-MOST_ROWS = 500
+MAX_ROWS = 500
 
 
 class NoteLeader(CommandOfLevel7, frozen=True, tag="nl"):
@@ -40,7 +40,7 @@ class BringPast(CommandOfLevel9, frozen=True, tag="bp"):
 
     first: Annotated[int, msgspec.Meta(ge=1, le=1 << 40)]
     """Number of the first row, counted over all commands of one backup."""
-    rows: Annotated[tuple[Before, ...], msgspec.Meta(max_length=MOST_ROWS)] = ()
+    rows: Annotated[tuple[Before, ...], msgspec.Meta(max_length=MAX_ROWS)] = ()
     history: SetHistory | None = None
     """How long the other cluster has kept the changes of keys."""
 

@@ -10,7 +10,7 @@ import msgspec
 
 FREE_BYTES = 4 * 1024
 """The memory of a request that a limit on the number of requests covers."""
-MOST_VALUES = 32 * 1024
+MAX_VALUES = 32 * 1024
 """Limit for one request, counting arrays, maps and everything in them. An agent registers 64
 services and checks at once, each with 10 to 50 values."""
 
@@ -26,15 +26,15 @@ are between that and the content."""
 _NUMBERS = {0xCA: 5, 0xCB: 9, 0xCC: 2, 0xCD: 3, 0xCE: 5, 0xCF: 9, 0xD0: 2, 0xD1: 3, 0xD2: 5, 0xD3: 9}
 _SHORT_EXTENSIONS = {0xD4: 3, 0xD5: 4, 0xD6: 6, 0xD7: 10, 0xD8: 18}
 _SHORT_STRUCTURES = range(0x80, 0xA0)
-_SHORT_TEXTS = range(0xA0, 0xC0)
+_SHORT_STRINGS = range(0xA0, 0xC0)
 
 
 def _size(first: int) -> int:
     """Return the size of a value that begins with this byte, or 0 if the next bytes tell."""
     if first in _SHORT_STRUCTURES or first in _LONG_STRUCTURES or first in _LONG_CONTENTS:
         return 0
-    if first in _SHORT_TEXTS:
-        return 1 + first - _SHORT_TEXTS.start
+    if first in _SHORT_STRINGS:
+        return 1 + first - _SHORT_STRINGS.start
     return _NUMBERS.get(first) or _SHORT_EXTENSIONS.get(first) or 1
 
 
@@ -58,7 +58,7 @@ def decoded_size(message: object) -> int:
     return size
 
 
-def has_too_many_values(data: bytes, most: int = MOST_VALUES) -> bool:
+def has_too_many_values(data: bytes, most: int = MAX_VALUES) -> bool:
     """Return whether the message holds more than `most` values. For invalid msgpack this may be
     false, because decoding will fail anyway."""
     end = len(data)
@@ -71,7 +71,7 @@ def has_too_many_values(data: bytes, most: int = MOST_VALUES) -> bool:
         if size := _SIZES[first]:
             at += size
             continue
-        if first < _SHORT_TEXTS.start:
+        if first < _SHORT_STRINGS.start:
             at += 1
             held = first - 0x90 if first >= 0x90 else 2 * (first - 0x80)
         elif first in _LONG_CONTENTS:

@@ -46,8 +46,8 @@ class AuditSettings:
         default=None,
     )
     reads: bool = setting("write down reads that were answered, too", default=False)
-    max_mib: int = setting("size at which a new file is begun", default=64, unit="MiB", least=1, most=65_536)
-    files: int = setting("old files that are kept", default=8, unit="files", least=0, most=1_000)
+    max_mib: int = setting("size at which a new file is begun", default=64, unit="MiB", minimum=1, maximum=65_536)
+    files: int = setting("old files that are kept", default=8, unit="files", minimum=0, maximum=1_000)
 
 
 def json_line(fields: dict[str, Any]) -> bytes:
@@ -65,7 +65,7 @@ def open_audit(settings: AuditSettings) -> "AuditFile | None":
     return file
 
 
-def demand_writable(settings: AuditSettings) -> None:
+def require_writable(settings: AuditSettings) -> None:
     """Check that `open_audit` would succeed, without creating the file. Raises: ConfigError."""
     if settings.file is None:
         return

@@ -54,7 +54,7 @@ def own_limit(files: Path = _FILES, groups: Path = _GROUPS) -> int | None:
     return min((one for one in limits if one is not None), default=None)
 
 
-def processors(files: Path = _FILES) -> float:
+def cpus(files: Path = _FILES) -> float:
     """Return how many processors this container may keep busy, such as 1.5."""
     machine = float(psutil.cpu_count() or 1)
     quota, _, period = _text(files, ("cpu.max",)).strip().partition(" ")

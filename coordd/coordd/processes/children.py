@@ -60,9 +60,9 @@ def unset_environment() -> dict[str, str]:
     return {key: value for key, value in os.environ.items() if not key.startswith(("COORD_", "COORDD_"))}
 
 
-def clean_environment(folder: Path, **settings: str) -> dict[str, str]:
+def clean_environment(directory: Path, **settings: str) -> dict[str, str]:
     """Return the same with these settings, for a child that must not find the user's own files."""
-    return {**unset_environment(), "XDG_CONFIG_HOME": str(folder), **settings}
+    return {**unset_environment(), "XDG_CONFIG_HOME": str(directory), **settings}
 
 
 def loopback() -> str:

@@ -21,7 +21,7 @@ def is_file(path: Path) -> bool:
     return stat.S_ISREG(_mode(path))
 
 
-def is_folder(path: Path) -> bool:
+def is_directory(path: Path) -> bool:
     """Return whether a folder is there. Raises: OSError if that can't be told."""
     return stat.S_ISDIR(_mode(path))
 

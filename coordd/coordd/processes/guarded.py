@@ -66,7 +66,7 @@ KILL = signal.SIGRTMAX
 ENDING = {signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM}
 FORWARDED = {*ENDING, signal.SIGUSR1, signal.SIGUSR2, signal.SIGWINCH}
 """Signals to the parent that are meant for the command."""
-MOST_LOOKS = 20
+MAX_LOOKS = 20
 KILL_SECONDS = 5.0
 """How long a killed process may take to end. It may hang in a system call to a dead disk."""
 FORWARD_DELAY_SECONDS = 0.25
@@ -148,18 +148,18 @@ class ControlGroup:
     this process. On hosts that don't allow it, all methods do nothing."""
 
     def __init__(self, guard: int) -> None:
-        self._folder: str | None = None
+        self._directory: str | None = None
         with contextlib.suppress(OSError, ValueError):
-            self._folder = f"{own_control_group()}/coordctl-lock-{guard}"
+            self._directory = f"{own_control_group()}/coordctl-lock-{guard}"
 
     def make(self) -> None:
         try:
-            if self._folder is not None:
-                os.mkdir(self._folder)
-                if not os.access(f"{self._folder}/cgroup.kill", os.W_OK):  # before Linux 5.14
+            if self._directory is not None:
+                os.mkdir(self._directory)
+                if not os.access(f"{self._directory}/cgroup.kill", os.W_OK):  # before Linux 5.14
                     self.remove()
         except OSError:  # the folder is read-only, or belongs to another user
-            self._folder = None
+            self._directory = None
 
     def enter(self) -> None:
         """Move this process into the group, and with it everything that it will start. If the host
@@ -170,21 +170,21 @@ class ControlGroup:
         self._write("cgroup.kill", "1")
 
     def populated(self) -> bool:
-        if self._folder is None:
+        if self._directory is None:
             return False
-        with open(f"{self._folder}/cgroup.events", encoding="ascii") as file:
+        with open(f"{self._directory}/cgroup.events", encoding="ascii") as file:
             return "populated 1" in file.read()
 
     def remove(self) -> None:
         """Delete the group. Has no effect while processes are in it."""
-        if self._folder is not None:
+        if self._directory is not None:
             with contextlib.suppress(OSError):
-                os.rmdir(self._folder)
-            self._folder = None
+                os.rmdir(self._directory)
+            self._directory = None
 
     def _write(self, name: str, text: str) -> None:
-        if self._folder is not None:
-            with contextlib.suppress(OSError), open(f"{self._folder}/{name}", "w", encoding="ascii") as file:
+        if self._directory is not None:
+            with contextlib.suppress(OSError), open(f"{self._directory}/{name}", "w", encoding="ascii") as file:
                 file.write(text)
 
 
@@ -441,7 +441,7 @@ class Watch:
             return True
         in_vain = self._by_us and not any(map(may_signal, processes_below(os.getpid())))
         self._looks_in_vain = self._looks_in_vain + 1 if in_vain else 0
-        if self._looks_in_vain <= MOST_LOOKS or not self._collect():
+        if self._looks_in_vain <= MAX_LOOKS or not self._collect():
             return False
         if self._group.populated():
             self._kill()

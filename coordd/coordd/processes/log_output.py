@@ -94,11 +94,11 @@ def _shorten(
     return line
 
 
-def _lost_line(processors: list[structlog.typing.Processor]) -> Callable[[int], str]:
+def _lost_line(cpus: list[structlog.typing.Processor]) -> Callable[[int], str]:
     def describe(count: int) -> str:
         line: Any = {"event": "log lines lost", "lines": count}
-        for processor in processors:
-            line = processor(None, "warning", line)
+        for cpu in cpus:
+            line = cpu(None, "warning", line)
         return f"{line}\n"
 
     return describe

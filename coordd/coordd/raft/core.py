@@ -73,7 +73,7 @@ class Raft:
             events.PeerUnreachable: self._peer_unreachable,
             events.ChangeRequested: self._change_requested,
             events.TransferRequested: self._transfer_requested,
-            events.Founded: self._founded,
+            events.Bootstrapped: self._bootstrapped,
             events.Restarted: self._restarted,
         }
         self._messages: dict[type, Callable[[Any, float], None]] = {
@@ -153,7 +153,9 @@ class Raft:
             r.ignore_votes_until = now + r.settings.election_timeout
         if r.configurations and all(voter_sets_of(known) == ((r.me,),) for _, known in r.configurations):
             r.election_due = now  # a cluster that was never of more than one has nobody to wait for
-        r.fact("started" if first else "restarted", last=r.log.last, applied=event.applied, promised=event.promised[1])
+        r.log_event(
+            "started" if first else "restarted", last=r.log.last, applied=event.applied, promised=event.promised[1]
+        )
 
     def _ticked(self, event: events.Ticked, now: float) -> None:
         r = self.replica
@@ -194,7 +196,7 @@ class Raft:
     def _change_requested(self, event: events.ChangeRequested, now: float) -> None:
         self.replica.out.change = membership.request(self.replica, event, now)
 
-    def _founded(self, event: events.Founded, now: float) -> None:
+    def _bootstrapped(self, event: events.Bootstrapped, now: float) -> None:
         self.replica.out.change = membership.found(self.replica, event, now)
 
     def _transfer_requested(self, event: events.TransferRequested, now: float) -> None:

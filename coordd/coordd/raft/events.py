@@ -197,7 +197,7 @@ class TransferRequested(msgspec.Struct, frozen=True):
     target: ServerId | None = None
 
 
-class Founded(msgspec.Struct, frozen=True):
+class Bootstrapped(msgspec.Struct, frozen=True):
     """The founding servers have agreed on this configuration. Only a server with an empty log that
     has never voted takes it."""
 
@@ -248,6 +248,6 @@ Event: TypeAlias = (
     | PeerUnreachable
     | ChangeRequested
     | TransferRequested
-    | Founded
+    | Bootstrapped
     | Restarted
 )

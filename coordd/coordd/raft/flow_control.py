@@ -42,26 +42,26 @@ class Window:
         "_doubling",
         "_forget_at",
         "_held",
-        "_least_bytes",
         "_limit_bytes",
-        "_most",
-        "_most_bytes",
+        "_max_bytes",
+        "_maximum",
+        "_min_bytes",
         "_newest_base",
         "_quickest",
         "_resume",
         "_round_began",
         "_slots",
-        "least",
         "limit",
+        "minimum",
     )
 
-    def __init__(self, least: int, most: int, most_bytes: int, append_bytes: int) -> None:
-        """Allow from `least` to `most` appends and `most_bytes` at most. `append_bytes` is the size
-        of the largest append: `least` of those always fit."""
-        self.least = min(least, most)
-        self._least_bytes = self.least * append_bytes
-        self._most = most
-        self._most_bytes = most_bytes
+    def __init__(self, minimum: int, maximum: int, max_bytes: int, append_bytes: int) -> None:
+        """Allow from `minimum` to `maximum` appends and `max_bytes` at most. `append_bytes` is the size
+        of the largest append: `minimum` of those always fit."""
+        self.minimum = min(minimum, maximum)
+        self._min_bytes = self.minimum * append_bytes
+        self._maximum = maximum
+        self._max_bytes = max_bytes
         self._slots: deque[tuple[Index, int, float]] = deque()
         """(last index, bytes, when it was sent) of each append that is not acknowledged."""
         self._bytes = 0
@@ -79,7 +79,7 @@ class Window:
         """Quickest round trips: the one that counts, that of the present ten seconds, that of this
         round."""
         self._forget_at = self._round_began = float("-inf")
-        self._set(self.least)
+        self._set(self.minimum)
 
     @property
     def full(self) -> bool:
@@ -134,8 +134,8 @@ class Window:
             self._forget_at = now + _MEMORY_SECONDS
             self._base, self._newest_base = self._newest_base, _NEVER
             self._resume = self.limit
-            self._set(self.least)
+            self._set(self.minimum)
 
     def _set(self, limit: float) -> None:
-        self.limit = max(self.least, min(self._most, int(limit)))
-        self._limit_bytes = min(self._most_bytes, max(self._least_bytes, self._most_bytes * self.limit // self._most))
+        self.limit = max(self.minimum, min(self._maximum, int(limit)))
+        self._limit_bytes = min(self._max_bytes, max(self._min_bytes, self._max_bytes * self.limit // self._maximum))

@@ -68,14 +68,14 @@ def tick(r: Replica, leading: Leadership, now: float) -> None:
 
 def _keep_house(r: Replica, leading: Leadership, now: float) -> None:
     if not has_quorum(r.voter_sets, lambda server: server == r.me or _active(r, leading, server, now)):
-        r.fact("lost contact with the quorum")
+        r.log_event("lost contact with the quorum")
         r.follow(r.term, None, now)
         return
     if leading.transfer is not None and now >= leading.transfer.deadline:
-        r.fact("transfer failed", target=leading.transfer.target)
+        r.log_event("transfer failed", target=leading.transfer.target)
         leading.transfer = None
     if r.stateless and leading.transfer is None and not _another_try(r, now):
-        r.fact("resigned", successor=None)
+        r.log_event("resigned", successor=None)
         r.timeouts_without_leader = 0
         r.follow(r.term, None, now)
         return
@@ -111,7 +111,7 @@ def _give_up_overdue(r: Replica, leading: Leadership, now: float) -> None:
     """Stop streaming to followers that answer heartbeats, but not what was sent to them (rule 47)."""
     for progress in leading.peers.values():
         if progress.window.overdue(now, _APPEND_DEADLINE * r.election_timeout):
-            r.fact("append overdue", peer=progress.peer, match=progress.match)
+            r.log_event("append overdue", peer=progress.peer, match=progress.match)
             progress.probe()
             progress.probe_sent = True
 
@@ -175,7 +175,7 @@ def _resign_if_removed(r: Replica, leading: Leadership, now: float) -> None:
     successor = r.fittest(r.healthy_voters(leading, now))
     if successor is not None:
         r.send(TimeoutNow(r.term, r.me, successor))
-    r.fact("resigned", successor=successor)
+    r.log_event("resigned", successor=successor)
     r.follow(r.term, None, now)
 
 
@@ -194,7 +194,7 @@ def transfer(r: Replica, event: TransferRequested, now: float) -> ServerId | Ref
     if target is None or target == r.me or target not in leading.peers or not all(target in h for h in r.voter_sets):
         return Refusal.NO_TARGET
     leading.transfer = Transfer(target, now + r.election_timeout)
-    r.fact("transfer", target=target)
+    r.log_event("transfer", target=target)
     return target
 
 

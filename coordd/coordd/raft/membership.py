@@ -21,10 +21,10 @@ from coordd.messages.entry import encode_configuration
 from coordd.raft import replication
 from coordd.raft.events import (
     AddServer,
+    Bootstrapped,
     Change,
     ChangeKey,
     ChangeRequested,
-    Founded,
     MoveServer,
     PromoteServer,
     RemoveServers,
@@ -46,7 +46,7 @@ def changed(configuration: Configuration, change: Change) -> Configuration | Ref
         case RemoveServers(servers=servers):
             return _without(configuration, servers)
         case MoveServer():
-            return _elsewhere(configuration, change)
+            return _remote(configuration, change)
         case ChangeKey():
             return _with_keys(configuration, change)
         case ReplaceVoter():
@@ -74,7 +74,7 @@ def _with_standby(configuration: Configuration, change: ReplaceVoter) -> Configu
     return _replacing(joint, msgspec.structs.replace(old, voter=False, standby=True))
 
 
-def _elsewhere(configuration: Configuration, change: MoveServer) -> Configuration | Refusal:
+def _remote(configuration: Configuration, change: MoveServer) -> Configuration | Refusal:
     member = configuration.member(change.server)
     if member is None:
         return Refusal.UNKNOWN_SERVER
@@ -156,7 +156,7 @@ def _with_members(configuration: Configuration, members: list[Member]) -> Config
 # --- the leader's part ------------------------------------------------------------------------------------------------
 
 
-def found(r: Replica, event: Founded, now: float) -> Accepted | Refusal:
+def found(r: Replica, event: Bootstrapped, now: float) -> Accepted | Refusal:
     """Write entry 1 of a new cluster, in term 1, on each server that founds it.
 
     An empty server gets a configuration only from here or from a leader (rule 77). It may have
@@ -169,7 +169,7 @@ def found(r: Replica, event: Founded, now: float) -> Accepted | Refusal:
     r.push_configuration(first, event.configuration)
     if event.campaigns:
         r.election_due = now
-    r.fact("founded", cluster=event.configuration.cluster_id)
+    r.log_event("founded", cluster=event.configuration.cluster_id)
     return Accepted(first, 1, r.term)
 
 
@@ -255,7 +255,7 @@ def _unheard(r: Replica, leading: Leadership, new: Configuration, now: float) ->
 def _append(r: Replica, leading: Leadership, new: Configuration, now: float) -> Accepted:
     first = replication.append(r, leading, [encode_configuration(new)])
     replication.track_members(r, leading, now)
-    r.fact("configuration", index=first, voters=new.voters, outgoing=new.outgoing)
+    r.log_event("configuration", index=first, voters=new.voters, outgoing=new.outgoing)
     return Accepted(first, 1, r.term)
 
 

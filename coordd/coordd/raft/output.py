@@ -89,7 +89,7 @@ class Accepted(msgspec.Struct, frozen=True):
 ProposalAnswer: TypeAlias = Accepted | Refusal
 
 
-class Fact(msgspec.Struct, frozen=True):
+class LogEvent(msgspec.Struct, frozen=True):
     """Something worth a log line. The core does not log itself."""
 
     name: str
@@ -126,6 +126,6 @@ class Output(msgspec.Struct):
     """The configuration in effect, or the committed one, has changed. Keys and addresses follow it."""
     leadership_changed: bool = False
     """The role, the term or the known leader has changed."""
-    facts: list[Fact] = msgspec.field(default_factory=list)
+    facts: list[LogEvent] = msgspec.field(default_factory=list)
     next_deadline: float = float("inf")
     """When `Ticked` is due, in monotonic seconds."""

@@ -13,14 +13,14 @@ from coordd.errors import invariant
 from coordd.messages.peer import Absent, RaftMessage
 from coordd.raft.freshness import Freshness
 from coordd.raft.log import RaftLog
-from coordd.raft.output import Fact, Output, ReadReady, Role
+from coordd.raft.output import LogEvent, Output, ReadReady, Role
 from coordd.raft.progress import Progress
 from coordd.raft.quorum import VoterSets, voter_sets_of
 from coordd.raft.settings import RaftSettings
 from coordd.raft.timing import Timing
 from coordd.types import Configuration, End, HardState, Index, LogSlice, LogWrite, ServerId, Term
 
-_MOST_RANKS = 2
+_MAX_RANKS = 2
 _PATIENCE = 8
 """Election timeouts without a leader after which a server without a state may lead."""
 
@@ -240,7 +240,7 @@ class Replica:
         if promised > max(self.began, self.missed):
             self.missed = promised
             missing = max(1, promised[1] - self.began[1])
-            self.fact("acknowledged entries are missing", missing=missing, last=self.began[1])
+            self.log_event("acknowledged entries are missing", missing=missing, last=self.began[1])
         if promised > self.promised and self._lacks(promised, self.log.last, self.log.last_term):
             self.promised = promised
 
@@ -308,8 +308,8 @@ class Replica:
     def send_after_persist(self, message: RaftMessage) -> None:
         self.out.messages_after_persist.append(message)
 
-    def fact(self, name: str, **values: object) -> None:
-        self.out.facts.append(Fact(name, {"term": self.term, **values}))
+    def log_event(self, name: str, **values: object) -> None:
+        self.out.facts.append(LogEvent(name, {"term": self.term, **values}))
 
     def reset_election(self, now: float, rank: int = 0) -> None:
         """Draw a new election timer from [T, 2T), and up to two T later if other servers are
@@ -319,7 +319,7 @@ class Replica:
         starve (rule 16).
         """
         base = self.timing.election_timeout
-        self.election_due = now + base * (1.0 + self.rng.random() + min(rank, _MOST_RANKS))
+        self.election_due = now + base * (1.0 + self.rng.random() + min(rank, _MAX_RANKS))
 
     def follow(self, term: Term, leader: ServerId | None, now: float) -> None:
         """Become or stay a follower of `leader`, or of nobody known (rule 31)."""
@@ -336,7 +336,7 @@ class Replica:
         self.votes = {}
         self.transfer_campaign = False
         self.out.leadership_changed = True
-        self.fact("follow", leader=leader)
+        self.log_event("follow", leader=leader)
 
     def hear_leader(self, leader: ServerId, now: float, rank: int | None = None) -> None:
         """Note a valid message of the current leader. Besides a granted vote, only that resets the
@@ -358,7 +358,7 @@ class Replica:
         self.votes = {}
         self._drop_forwarded_reads()
         self.out.leadership_changed = True
-        self.fact(role.value)
+        self.log_event(role.value)
 
     def _drop_leadership(self) -> None:
         """End everything that only a leader does. Reads that were waiting must be asked again (rule

@@ -244,7 +244,7 @@ def _handle_rejection(r: Replica, progress: Progress, message: AppendResponse) -
     # Never the same place twice: where our own terms are no longer known, the search above may end where it began.
     progress.next = max(progress.match, min(back_to, rejected - 1)) + 1
     progress.probe_sent = False
-    r.fact("rejected", peer=progress.peer, at=rejected, next=progress.next)
+    r.log_event("rejected", peer=progress.peer, at=rejected, next=progress.next)
 
 
 def heartbeat(r: Replica, leading: Leadership, now: float) -> None:
@@ -333,7 +333,7 @@ def _progress_of(r: Replica, peer: ServerId, session: int, boot: int, now: float
         return None  # of another session, or of a life that is over
     progress.contact = now
     if progress.boot not in (0, boot):
-        r.fact("peer restarted", peer=peer, match=progress.match)
+        r.log_event("peer restarted", peer=peer, match=progress.match)
         at = progress.match
         progress.owed = max(progress.owed, progress.end, (r.log.term(at) or 0, at))
         progress.match = progress.acked_round = 0

@@ -31,7 +31,7 @@ from coordd.types import Index, ServerId, SnapshotMeta
 def send(r: Replica, progress: Progress) -> None:
     progress.await_snapshot()
     r.out.send_snapshot.append(SendSnapshot(progress.peer, progress.session, r.term, r.log.base_index))
-    r.fact("snapshot needed", peer=progress.peer, next=progress.next, base=r.log.base_index)
+    r.log_event("snapshot needed", peer=progress.peer, next=progress.next, base=r.log.base_index)
 
 
 def _awaited(r: Replica, peer: ServerId, session: int) -> Progress | None:
@@ -76,7 +76,7 @@ def received(r: Replica, event: SnapshotReceived) -> None:
     r.installing = True
     r.install_for = (event.leader, event.session)
     r.out.install_snapshot = event.snapshot
-    r.fact("snapshot", index=event.snapshot.index)
+    r.log_event("snapshot", index=event.snapshot.index)
 
 
 def _superfluous(r: Replica, snapshot: SnapshotMeta, leader: ServerId, session: int) -> bool:
@@ -99,7 +99,7 @@ def installed(r: Replica, event: SnapshotInstalled) -> None:
     if r.install_for is not None:
         _acknowledge(r, *r.install_for, snapshot.index)
     r.install_for = None
-    r.fact("snapshot installed", index=snapshot.index)
+    r.log_event("snapshot installed", index=snapshot.index)
 
 
 def _acknowledge(r: Replica, leader: ServerId, session: int, index: Index) -> None:

@@ -42,7 +42,7 @@ MAX_ADDRESSES = 32
 
 _MAX_THREADS = 8
 _UNUSED_SECONDS = 60.0
-_LEAST_PAUSE, _MOST_PAUSE = 1.0, 10.0
+_MIN_PAUSE, _MAX_PAUSE = 1.0, 10.0
 _PAUSE_SHARE = 1 / 8
 _FRESH_SECONDS = 30.0
 _SRV_SECONDS = 2.0
@@ -148,7 +148,7 @@ class Resolver:
         if is_numeric(address) or (name := self._name(address)) is None:
             return
         now = self._clock()
-        if now - name.failed_at > 2 * _MOST_PAUSE:
+        if now - name.failed_at > 2 * _MAX_PAUSE:
             name.failing_since = now
         name.failed_at = now
         if len(name.found) > 1 and _with_port(address, name.found[name.chosen]) == numeric:
@@ -190,7 +190,7 @@ class Resolver:
 
     def _pause(self, name: _Name) -> float:
         """Return the pause between two look-ups of a name that has a problem."""
-        return min(max(_LEAST_PAUSE, _PAUSE_SHARE * (self._clock() - name.failing_since)), _MOST_PAUSE)
+        return min(max(_MIN_PAUSE, _PAUSE_SHARE * (self._clock() - name.failing_since)), _MAX_PAUSE)
 
     def _look_up_again(self, address: str, name: _Name, pause: float) -> None:
         """Start a look-up, unless the last one began less than `pause` seconds ago."""

@@ -1,17 +1,17 @@
 """Build a server from its parts.
 
-In a process the surroundings (`Ports`) are threads, sockets and the kernel's clock (`daemon.py`).
+In a process the surroundings (`Deps`) are threads, sockets and the kernel's clock (`daemon.py`).
 The simulator and the tests pass replacements, and run the same code. The caller then starts the
 node and runs the loop.
 """
 
 from coordd.server.consensus.node import Node
-from coordd.server.deps import Ports
+from coordd.server.deps import Deps
 from coordd.server.leader.duties import LeaderDuties
-from coordd.server.leader.heartbeats import BeatRelay
+from coordd.server.leader.heartbeats import HeartbeatRelay
 from coordd.server.maintenance.state_maintenance import StateMaintenance
 from coordd.server.members.feature_levels import Levels
-from coordd.server.requests.client_handler import ClientSide
+from coordd.server.requests.client_handler import ClientHandler
 from coordd.server.requests.log_reader import LogReader
 from coordd.server.requests.operator import Operator
 from coordd.server.snapshots.transfer import Snapshots
@@ -20,28 +20,28 @@ from coordd.types import Index
 
 
 class Parts:
-    def __init__(self, ports: Ports, machine: Machine, snapshots: Snapshots | None = None) -> None:
+    def __init__(self, deps: Deps, machine: Machine, snapshots: Snapshots | None = None) -> None:
         """Create the parts. `snapshots` replaces the usual ones for the node, in tests."""
-        for own in (ports.settings.raft_advertised, ports.settings.client_advertised):
-            ports.resolver.addresses(own)  # the first client will need the result
+        for own in (deps.settings.raft_advertised, deps.settings.client_advertised):
+            deps.resolver.addresses(own)  # the first client will need the result
         self.snapshots = Snapshots(
-            ports,
-            state=lambda: self._state_to_copy(ports.clock()),
+            deps,
+            state=lambda: self._state_to_copy(deps.clock()),
             doubt=lambda: self.care.scrubbing.now(),
         )
-        self.node = node = Node(ports, machine, snapshots or self.snapshots)
-        self.levels = Levels(node, ports.hello)
+        self.node = node = Node(deps, machine, snapshots or self.snapshots)
+        self.levels = Levels(node, deps.hello)
         self.duties = LeaderDuties(
             node,
             self.levels,
-            ports.settings,
+            deps.settings,
             propose=lambda command, now: self.clients.writes.propose(command, now),
         )
-        self.beats = BeatRelay(node, ports, self.duties)
-        self.log_reader = LogReader(node, ports, self.duties)
-        self.operator = Operator(node, ports, self.levels, self.log_reader)
-        self.clients = ClientSide(node, ports, self.operator, self.beats, self.duties, self.levels)
-        self.care = StateMaintenance(node, ports, snapshots=lambda: self.snapshots.indexes)
+        self.heartbeats = HeartbeatRelay(node, deps, self.duties)
+        self.log_reader = LogReader(node, deps, self.duties)
+        self.operator = Operator(node, deps, self.levels, self.log_reader)
+        self.clients = ClientHandler(node, deps, self.operator, self.heartbeats, self.duties, self.levels)
+        self.care = StateMaintenance(node, deps, snapshots=lambda: self.snapshots.indexes)
 
     def _state_to_copy(self, now: float) -> tuple[str, Index]:
         self.node.commit_state(now)

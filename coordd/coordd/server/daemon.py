@@ -30,16 +30,16 @@ from coordd.errors import DamagedError, DiskFullError
 from coordd.processes.log_output import Log
 from coordd.processes.sd_notify import ServiceManager
 from coordd.raft.core import Raft
-from coordd.raft.output import Fact
+from coordd.raft.output import LogEvent
 from coordd.resolver.hosts import Resolver
 from coordd.server.assembly import Parts
 from coordd.server.bootstrap.driver import Founders
-from coordd.server.deps import Ports
+from coordd.server.deps import Deps
 from coordd.server.gateway import start_process
 from coordd.server.groups.root_link import Belonging
 from coordd.server.groups.settings import GroupSettings
 from coordd.server.groups.supervisor import Groups, start_server
-from coordd.server.listeners import Doors
+from coordd.server.listeners import Listeners
 from coordd.server.members.handshake import Handshake, introduction
 from coordd.server.members.identity_check import (
     own_key_pair,
@@ -48,15 +48,15 @@ from coordd.server.members.identity_check import (
 )
 from coordd.server.members.server_discovery import ServerDiscovery
 from coordd.server.notices import Notices, tell_changes
-from coordd.server.peer_handler import PeerSide
+from coordd.server.peer_handler import PeerHandler
 from coordd.server.peers.links import PeerLinks, own_hosts_in, seeds_in
 from coordd.server.peers.roster import Roster, contacts_in, moved_in, new_keys_in
 from coordd.server.reload import Reload
 from coordd.server.requests.client_handler import ClientAnswers
-from coordd.server.rpc.delegated_acl import ToldRights
-from coordd.server.runtime.metrics import Observed, log_event
+from coordd.server.rpc.delegated_acl import DelegatedAcl
+from coordd.server.runtime.metrics import ServerMetrics, log_event
 from coordd.server.runtime.small_writes import SmallWrites
-from coordd.server.runtime.worker_thread import Helper
+from coordd.server.runtime.worker_thread import WorkerThread
 from coordd.server.settings import MIB, ServerSettings, core_settings
 from coordd.server.snapshots.resync import others_of
 from coordd.state.machine import Machine
@@ -109,7 +109,7 @@ class Daemon:
         self._started = clock()
         self._settings = settings
         self._log = log
-        self._observed = Observed()
+        self._observed = ServerMetrics()
         self._manager = manager
         self._state_damage = ""
         """What is wrong with the state file, or "". A damaged state is fetched from another server."""
@@ -125,7 +125,7 @@ class Daemon:
         # Also true if the folder can't be read. Opening the log reports that.
         if not os.path.exists(settings.data_dir / DATABASE):
             require_listed_key(settings, self._pair.public)
-        self._doors = Doors(settings, self._pair, log)
+        self._doors = Listeners(settings, self._pair, log)
         self._peer_sockets, self._client_socket = self._doors.peers, self._doors.clients
         try:
             self._store = self._reserve.spend_on(self._open_log, self._files.drop_evidence)
@@ -181,38 +181,38 @@ class Daemon:
         machine = self._open_recovered(recovered)
         tell_changes(log, settings, self._me, self._pair.public, recovered.newest_configuration)
         self._wakeup = Wakeup()
-        self._helper = Helper("helper", self._wakeup.wake)
-        self._flusher = Helper("flusher", self._wakeup.wake)
+        self._helper = WorkerThread("helper", self._wakeup.wake)
+        self._flusher = WorkerThread("flusher", self._wakeup.wake)
         self._writer = LogWriter(self._store, self._wakeup.wake, clock)
         self._small_writes = SmallWrites(self._writer)
         self._poller = Poller()
-        self._told = ToldRights(parent, clock) if parent is not None else None
+        self._told = DelegatedAcl(parent, clock) if parent is not None else None
         self._often_at = 0.0
         self._told_full = False
         """Whether the log already says that the disk is full."""
         self._stopping_since: float | None = None
-        ports = self._make_ports(identity)
-        self._links = ports.links
-        parts = Parts(ports, machine)
+        deps = self._make_ports(identity)
+        self._links = deps.links
+        parts = Parts(deps, machine)
         self._node, self._clients = parts.node, parts.clients
         self._snapshots, self._care, self._log_reader = parts.snapshots, parts.care, parts.log_reader
         self._gateway = parts.clients.gateway
         self._groups = Groups(
             parts.node,
-            ports,
+            deps,
             wake=self._wakeup.wake,
             start=partial(start_server, own=settings, pair=self._pair),
-            tell_rights=parts.clients.tell_rights,
+            tell_permissions=parts.clients.tell_permissions,
         )
         self._belonging: Belonging | None = None
         if isinstance(settings, GroupSettings) and self._told is not None:
             self._belonging = Belonging(parts.node, settings, parts.clients.writes.propose_for, self._told)
-        self._discovery = ServerDiscovery(parts.node, ports, self._doors.context)
-        self._handshake = Handshake(parts.node, ports, parts.levels, self._discovery)
-        self._founders = Founders(parts, ports, self._doors, self._pair, recovered, self._discovery)
-        self._peers = PeerSide(parts, ports, self._store, self._handshake, self._founders)
-        self._notices = Notices(parts.node, ports, parts.operator)
-        self._reload = Reload(parts, ports, read_again, self._pair.public, self._manager)
+        self._discovery = ServerDiscovery(parts.node, deps, self._doors.context)
+        self._handshake = Handshake(parts.node, deps, parts.levels, self._discovery)
+        self._founders = Founders(parts, deps, self._doors, self._pair, recovered, self._discovery)
+        self._peers = PeerHandler(parts, deps, self._store, self._handshake, self._founders)
+        self._notices = Notices(parts.node, deps, parts.operator)
+        self._reload = Reload(parts, deps, read_again, self._pair.public, self._manager)
         self._node.start(self._me, identity.boot, recovered, clock())
         self._damaged_at_start = bool(self._state_damage) or self._node.refill.lost
         self._links.follow_roster()
@@ -233,10 +233,10 @@ class Daemon:
         self._reserve.renew(clock())
         return machine
 
-    def _make_ports(self, identity: Identity) -> Ports:
+    def _make_ports(self, identity: Identity) -> Deps:
         settings, log, resolver = self._settings, self._log, Resolver()
         roster = Roster(self._pair.public, contacts_in(settings), moved_in(settings), new_keys_in(settings))
-        return Ports(
+        return Deps(
             settings=settings,
             hello=introduction(settings, self._me, identity.boot),
             raft=Raft(core_settings(settings.raft), random.Random()),  # noqa: S311  # timers are no secret
@@ -258,18 +258,18 @@ class Daemon:
             answers=ClientAnswers(self._client_socket, self._observed),
             files=self._files,
             reserve=self._reserve,
-            helper=self._helper,
+            worker=self._helper,
             flusher=self._flusher,
-            observed=self._observed,
+            server_metrics=self._observed,
             log=log,
             clock=clock,
             wall=time.time,
             open_state=self._open_state,
             start_gateway=partial(start_process, settings.data_dir),
             watch=lambda thing, begins: (self._poller.register if begins else self._poller.unregister)(thing),
-            told_rights=self._told,
-            on_fact=self._fact,
-            figures=self._figures,
+            delegated_acl=self._told,
+            on_event=self._fact,
+            metrics=self._metrics,
         )
 
     def _recover(self) -> Recovered:
@@ -285,7 +285,7 @@ class Daemon:
 
     def _bounded(self, machine: Machine) -> Machine:
         """Let the machine commit before its changes take more room than its write-ahead log may have."""
-        machine.most_held_bytes = min(machine.most_held_bytes, self._settings.storage.wal_limit_bytes)
+        machine.max_held_bytes = min(machine.max_held_bytes, self._settings.storage.wal_limit_bytes)
         return machine
 
     # --- the loop -----------------------------------------------------------------------------------------------------
@@ -469,7 +469,7 @@ class Daemon:
 
     # --- what is told ------------------------------------------------------------------------------------------------
 
-    def _fact(self, fact: Fact) -> None:
+    def _fact(self, fact: LogEvent) -> None:
         self._told_full |= fact.name == "disk full"
         log_event(self._log, fact.name, **fact.values)
 
@@ -484,7 +484,7 @@ class Daemon:
             self._log.info("disk has space again")
         self._told_full = full
 
-    def _figures(self) -> dict[str, str | int | float | bool]:
+    def _metrics(self) -> dict[str, str | int | float | bool]:
         return {
             "cluster_id": self._links.cluster_id,
             "cluster_name": self._settings.cluster_name,
@@ -501,7 +501,7 @@ class Daemon:
             "state_bytes": self._files.path(self._node.state_file).stat().st_size if self._node.has_state else 0,
             "disk_free_bytes": shutil.disk_usage(self._settings.data_dir).free,
             "watches": len(self._clients.watches),
-            **self._gateway.figures(),
+            **self._gateway.metrics(),
             "checkpoints": self._care.compaction.checkpoints,
             "snapshots_built": self._snapshots.builder.made,
             "snapshot_send_seconds": self._snapshots.send_seconds,

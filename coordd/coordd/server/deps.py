@@ -7,16 +7,16 @@ from typing import Any
 from coordd.messages.peer import Hello
 from coordd.processes.log_output import Log
 from coordd.raft.core import Raft
-from coordd.raft.output import Fact
+from coordd.raft.output import LogEvent
 from coordd.resolver.hosts import Resolver
 from coordd.server.peers.links import PeerLinks
 from coordd.server.peers.roster import Roster
-from coordd.server.rpc.delegated_acl import ToldRights
+from coordd.server.rpc.delegated_acl import DelegatedAcl
 from coordd.server.rpc.replies import Answers
 from coordd.server.runtime.child_process import Process
-from coordd.server.runtime.metrics import Observed, log_event
+from coordd.server.runtime.metrics import ServerMetrics, log_event
 from coordd.server.runtime.small_writes import SmallWrites
-from coordd.server.runtime.worker_thread import Helper
+from coordd.server.runtime.worker_thread import WorkerThread
 from coordd.server.settings import ServerSettings
 from coordd.state.machine import Applied, Machine
 from coordd.storage.reserve import Reserve
@@ -27,7 +27,7 @@ from coordd.types import ServerId, Term
 
 
 @dataclass(frozen=True, kw_only=True)
-class Ports:
+class Deps:
     """What a server needs from outside, such as connections, files, threads and clocks."""
 
     settings: ServerSettings
@@ -42,10 +42,10 @@ class Ports:
     answers: Answers
     files: SnapshotStore
     reserve: Reserve
-    helper: Helper
-    flusher: Helper
-    """A second thread, for short work: `helper` may be busy with whole files."""
-    observed: Observed
+    worker: WorkerThread
+    flusher: WorkerThread
+    """A second thread, for short work: `worker` may be busy with whole files."""
+    server_metrics: ServerMetrics
     log: Log
     clock: Callable[[], float]
     """Monotonic seconds."""
@@ -56,11 +56,11 @@ class Ports:
     """Starts the gateway to other datacenters. Raises: OSError, TransportError."""
     watch: Callable[[Any, bool], None]
     """Called with a thing that can be polled when the loop must watch it, and before it is closed."""
-    told_rights: ToldRights | None = None
+    delegated_acl: DelegatedAcl | None = None
     """In a group, what its tokens may do."""
-    on_fact: Callable[[Fact], None] = lambda fact: None
+    on_event: Callable[[LogEvent], None] = lambda fact: None
     """Called with each event in the life of the server."""
-    figures: Callable[[], dict[str, str | int | float | bool]] = dict
+    metrics: Callable[[], dict[str, str | int | float | bool]] = dict
     """Returns further values for `coordctl info`."""
     snapshot_idle_seconds: float = 30.0
     """Time without progress after which a transfer is given up."""

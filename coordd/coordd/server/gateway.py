@@ -18,7 +18,7 @@ from coordd.backoff import time_to_work
 from coordd.errors import BusyError, InvalidError, NoPathError, OutcomeUnknownError, RequestError, TransportError
 from coordd.messages import gateway
 from coordd.messages.client import Read, ReadResult, ReplyBody, Servers, ServersRequest, Write
-from coordd.messages.codec import asked_elsewhere, decode_body, elsewhere
+from coordd.messages.codec import asked_remote, decode_body, elsewhere
 from coordd.messages.command import Command, command_decoder
 from coordd.messages.datacenter import DatacenterInfo, Elsewhere, RenewDatacenter
 from coordd.messages.entry import UNREADABLE
@@ -27,9 +27,9 @@ from coordd.messages.mirror import Copies, CopyKeys, ListCopies
 from coordd.messages.prepared_query import PreparedQuery
 from coordd.messages.query import TokenRules
 from coordd.messages.value_count import decoded_size
-from coordd.quotas import OF_CONNECTION, OF_STRANGERS, OF_TOKEN, Accepted, Caller
+from coordd.quotas import OF_CONNECTION, OF_TOKEN, UNAUTHENTICATED, Accepted, Caller
 from coordd.server.consensus.node import Node
-from coordd.server.deps import Ports
+from coordd.server.deps import Deps
 from coordd.server.requests.quotas import Quota
 from coordd.server.rpc.replies import Waiter, Waits, error_body
 from coordd.server.runtime.child_process import Process, Restarts, start_child
@@ -40,7 +40,7 @@ PROPOSED: frozenset[type] = frozenset((RenewDatacenter, CopyKeys, EndMove))
 """Commands that the gateway may have proposed. No token may send them."""
 NO_PATH = "No path to datacenter"
 """Consul's words, which its clients know."""
-MOST_REQUESTS, MOST_WAITING = 2_048, 8_192
+MAX_REQUESTS, MAX_WAITING = 2_048, 8_192
 """Requests to one datacenter that may be under way, and reads that may wait there for a change."""
 _SILENT_SECONDS = 15.0
 """A gateway that has told nothing for this long hangs."""
@@ -54,8 +54,8 @@ class _Traffic:
     def __init__(self, name: str) -> None:
         self.passed = self.refused = 0
         """Their number since the start of this server."""
-        self.requests = Quota(MOST_REQUESTS, f"requests to {name}")
-        self.waits = Quota(MOST_WAITING, f"reads of {name} that wait for a change")
+        self.requests = Quota(MAX_REQUESTS, f"requests to {name}")
+        self.waits = Quota(MAX_WAITING, f"reads of {name} that wait for a change")
         self.accepted = Accepted()
 
     def caller(self, token: str, connection: bytes, *, judged: bool) -> Caller:
@@ -64,7 +64,7 @@ class _Traffic:
         over = OF_CONNECTION, connection
         if not judged:
             return (over,)
-        return over, (OF_TOKEN, token) if token and token in self.accepted else (OF_STRANGERS, "")
+        return over, (OF_TOKEN, token) if token and token in self.accepted else (UNAUTHENTICATED, "")
 
 
 class _Waiting(NamedTuple):
@@ -83,18 +83,18 @@ class GatewayProcess:
     def __init__(
         self,
         node: Node,
-        ports: Ports,
+        deps: Deps,
         propose: Callable[[Command, Waiter, float], None],
         servers: Callable[[], Servers],
     ) -> None:
         """Create it without a process. `propose` proposes a command of the leader itself."""
         self._node = node
-        self._answers = ports.answers
+        self._answers = deps.answers
         self._propose = propose
-        self._log = ports.log
+        self._log = deps.log
         self._servers = servers
-        self._start = ports.start_gateway
-        self._watch = ports.watch
+        self._start = deps.start_gateway
+        self._watch = deps.watch
         self._pipe: Pipe | None = None
         self._process: Process | None = None
         self._version = -1
@@ -131,9 +131,9 @@ class GatewayProcess:
         if self._pipe is None:
             traffic.refused += 1
             raise NoPathError(NO_PATH)
-        budget = int(1000 * time_to_work(waiter.deadline - now, most=0.5))
+        budget = int(1000 * time_to_work(waiter.deadline - now, maximum=0.5))
         self._numbers += 1
-        asked = asked_elsewhere(body)
+        asked = asked_remote(body)
         places = traffic.waits if isinstance(asked, Read) and asked.waits else traffic.requests
         caller = traffic.caller(token, waiter.connection, judged=self._node.machine.acl_enabled)
         size = max(waiter.size, decoded_size(asked))  # the gateway keeps it decoded
@@ -203,7 +203,7 @@ class GatewayProcess:
             )
         return tuple(sorted(found, key=lambda one: (not one.up, one.round_trip_us, one.name)))
 
-    def figures(self) -> dict[str, int | str]:
+    def metrics(self) -> dict[str, int | str]:
         """Return figures for `coordctl info`, of all datacenters together."""
         found = self.datacenters()
         beside = [one for one in self.datacenters(groups=True) if one not in found]
@@ -218,10 +218,10 @@ class GatewayProcess:
             "groups": len(beside),
             "groups_cut": sum(not one.up for one in beside),
             "lost_groups": ", ".join(sorted(one.name for one in beside if not one.up)),
-            **self._figures_of_copies(),
+            **self._metrics_of_copies(),
         }
 
-    def _figures_of_copies(self) -> dict[str, int]:
+    def _metrics_of_copies(self) -> dict[str, int]:
         found = self._node.machine.query(ListCopies(), ALLOW_ALL).value
         copies = found.copies if isinstance(found, Copies) else ()
         current = min((one.current_at for one in copies if one.current_at and not one.in_charge), default=0)
@@ -414,7 +414,7 @@ class GatewayProcess:
             (one.waiter.then or partial(self._answers.answer, one.waiter))(body)  # type: ignore[arg-type]
 
 
-def start_process(folder: Path) -> tuple[Pipe, Process]:
+def start_process(directory: Path) -> tuple[Pipe, Process]:
     """Start the gateway, which ends with this process. Raises: OSError."""
-    end, process = start_child("coordd.gateway.main", str(folder / "elsewhere.cache"))
+    end, process = start_child("coordd.gateway.main", str(directory / "elsewhere.cache"))
     return Pipe(end), process

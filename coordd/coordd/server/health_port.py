@@ -23,7 +23,7 @@ CURRENT_SECONDS = 5.0
 _CONNECTIONS = 32
 _BACKLOG = 128
 """Connections that the kernel holds while the loop is busy or has not started yet."""
-_MOST_BYTES = 2048
+_MAX_BYTES = 2048
 _PATIENCE_SECONDS = 2.0
 
 
@@ -97,7 +97,7 @@ class HealthPort:
     def _serve(self, caller: _Caller, node: Role, now: float) -> bool:
         """Answer a request if it is complete. Returns whether to close the connection."""
         try:
-            part = caller.connection.recv(_MOST_BYTES)
+            part = caller.connection.recv(_MAX_BYTES)
         except BlockingIOError:
             return now - caller.since > _PATIENCE_SECONDS
         except OSError:
@@ -107,7 +107,7 @@ class HealthPort:
             with suppress(OSError):  # nothing was sent before, so the answer fits into the socket's buffer
                 caller.connection.send(_answer(bytes(caller.heard), node, now))
             return True
-        return not part or len(caller.heard) > _MOST_BYTES
+        return not part or len(caller.heard) > _MAX_BYTES
 
 
 def _answer(request: bytes, node: Role, now: float) -> bytes:

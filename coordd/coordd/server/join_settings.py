@@ -19,15 +19,15 @@ class JoinSettings:
 
 
 @table
-class MeetingSettings:
+class JoinPortSettings:
     """Settings for servers that share a secret. They need no public keys of each other."""
 
     expect: int = setting(
         "how many servers found the cluster: the first names in `join`; 0 where it exists already",
         default=0,
         unit="servers",
-        least=0,
-        most=9,
+        minimum=0,
+        maximum=9,
     )
     join: JoinSettings | tuple[str, ...] | None = setting(
         "the names of all servers; or, as a table, one server of a cluster that was founded with [[servers]]",
@@ -38,7 +38,7 @@ class MeetingSettings:
         "file with the secret that all servers of the cluster share, from `coordctl keys cluster`", default=None
     )
     secret: str = setting("that secret itself, in place of a file", default="", secret=True)
-    meeting_address: str = setting(
+    join_address: str = setting(
         f"where to listen for servers and agents with that secret, by default at port {MEETING_PORT} beside raft_address",
         default="",
         form=SERVER_ADDRESS,

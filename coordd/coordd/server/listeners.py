@@ -15,7 +15,7 @@ from coordd.transport.peers import PeerSockets
 from coordd.transport.security import ClusterSecret, Gate, KeyPair, read_cluster_secret
 
 
-class Doors:
+class Listeners:
     """All listening sockets of one server. They are open from the constructor until `close`.
     Raises: ConfigError, InUseError, TransportError. None of the sockets stays open then."""
 
@@ -44,7 +44,7 @@ class Doors:
             self.meeting: MeetingSocket | None = None
             if self.secret is not None:
                 host, _ = split_server_address(settings.raft_address)
-                address = await_own(settings.meeting_address or with_port(host, MEETING_PORT), log)
+                address = await_own(settings.join_address or with_port(host, MEETING_PORT), log)
                 self.meeting = MeetingSocket.open(self.context, self.secret.pair, address, self.gate, MAX_MEETING_BYTES)
                 self._opened.append(self.meeting)
             if settings.health_address:

@@ -157,7 +157,7 @@ def _check(settings: ServerSettings, doubts: list[str], *, with_files: bool) -> 
 
 def _faults(settings: ServerSettings, with_files: bool) -> Iterator[str]:
     """Yield everything that is wrong with the settings, and with the files that they name."""
-    from coordd.processes.audit_file import demand_writable
+    from coordd.processes.audit_file import require_writable
     from coordd.server.listeners import cluster_secret
     from coordd.transport.security import is_there, load_key_file
 
@@ -175,7 +175,7 @@ def _faults(settings: ServerSettings, with_files: bool) -> Iterator[str]:
     checks: tuple[Callable[[], object], ...] = (
         lambda: cluster_secret(settings),
         load_key,
-        lambda: demand_writable(settings.audit),
+        lambda: require_writable(settings.audit),
     )
     for check in checks:
         try:

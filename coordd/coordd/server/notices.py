@@ -3,7 +3,7 @@ while there is no leader, which names have no address, and that access control i
 
 from coordd.processes.log_output import Log
 from coordd.server.consensus.node import Node
-from coordd.server.deps import Ports
+from coordd.server.deps import Deps
 from coordd.server.members.server_discovery import misses_leader
 from coordd.server.peers.key_rotation import keys_of
 from coordd.server.requests.operator import Operator
@@ -35,12 +35,12 @@ def tell_changes(
 class Notices:
     """The notices to the operator of one server."""
 
-    def __init__(self, node: Node, ports: Ports, operator: Operator) -> None:
+    def __init__(self, node: Node, deps: Deps, operator: Operator) -> None:
         self._node = node
         self._operator = operator
-        self._links = ports.links
-        self._log = ports.log
-        self._has_tokens = ports.told_rights is None
+        self._links = deps.links
+        self._log = deps.log
+        self._has_tokens = deps.delegated_acl is None
         self._since: float | None = None
         """Since when this server lacks a configuration or a leader, or None."""
         self._next_step = ""
@@ -90,7 +90,7 @@ class Notices:
 
     def _tell_next_step(self, waited: float) -> None:
         """Log what the operator has to do, once, and again when that changes."""
-        if not self._operator.knows_cluster and (self._operator.founding_asked or waited < _ANSWER_SECONDS):
+        if not self._operator.knows_cluster and (self._operator.bootstrap_asked or waited < _ANSWER_SECONDS):
             return
         if (text := self._operator.next_step()) != self._next_step:
             self._next_step = text

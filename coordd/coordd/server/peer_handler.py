@@ -22,7 +22,7 @@ from coordd.messages.peer import (
 from coordd.raft.events import SnapshotReceived
 from coordd.server.assembly import Parts
 from coordd.server.bootstrap.driver import Founders
-from coordd.server.deps import Ports
+from coordd.server.deps import Deps
 from coordd.server.members.handshake import Handshake
 from coordd.server.members.identity_check import was_removed
 from coordd.storage.log_store import LogStore
@@ -33,22 +33,22 @@ _FROM_LEADER = (AppendEntries, Heartbeat, InstallSnapshot, SnapshotChunk)
 """Messages that only a leader sends, so a majority has elected their sender."""
 
 
-class PeerSide:
+class PeerHandler:
     """Everything in one server that talks to other servers."""
 
-    def __init__(self, parts: Parts, ports: Ports, store: LogStore, handshake: Handshake, founders: Founders) -> None:
-        self._me = ports.me
+    def __init__(self, parts: Parts, deps: Deps, store: LogStore, handshake: Handshake, founders: Founders) -> None:
+        self._me = deps.me
         self._node = parts.node
-        self._links = ports.links
-        self._roster = ports.roster
+        self._links = deps.links
+        self._roster = deps.roster
         self._handshake = handshake
         self._founders = founders
         self._snapshots = parts.snapshots
         self._care = parts.care
-        self._beats = parts.beats
-        self._observed = ports.observed
+        self._heartbeats = parts.heartbeats
+        self._observed = deps.server_metrics
         self._store = store
-        self._log = ports.log
+        self._log = deps.log
         parts.node.on_configuration = self.configuration_changed
         self._strangers: set[str] = set()
         """Keys that sent messages of another cluster or identity, each logged once. Only servers
@@ -88,7 +88,7 @@ class PeerSide:
             case SnapshotCredit():
                 self._snapshots.credited(message, now)
             case Beats():
-                self._beats.taken(message, now)
+                self._heartbeats.taken(message, now)
             case StateWanted():
                 self._node.refill.wanted(message, now)
             case StateDigest():
@@ -121,7 +121,7 @@ class PeerSide:
         others = [member.id for member in self._node.members if member.id != self._me]
         self._node.look_at_links(self._links.connected(others), now)
         self._node.refill.turn(now)
-        self._beats.turn()
+        self._heartbeats.turn()
 
     def configuration_changed(self) -> None:
         """Connect to the members of a new configuration, and accept exactly these. The node calls

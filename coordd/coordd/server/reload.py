@@ -5,11 +5,11 @@ from collections.abc import Callable
 import msgspec
 
 from coordd.errors import ConfigError
-from coordd.processes.audit_file import demand_writable
+from coordd.processes.audit_file import require_writable
 from coordd.processes.log_output import set_level
 from coordd.processes.sd_notify import ServiceManager
 from coordd.server.assembly import Parts
-from coordd.server.deps import Ports
+from coordd.server.deps import Deps
 from coordd.server.peers.roster import contacts_in, moved_in, new_keys_in
 from coordd.server.settings import MIB, ServerSettings, core_settings
 from coordd.settings.config import differences
@@ -34,7 +34,7 @@ class Reload:
     def __init__(
         self,
         parts: Parts,
-        ports: Ports,
+        deps: Deps,
         read: Callable[[], ServerSettings],
         public_key: str,
         manager: ServiceManager,
@@ -42,13 +42,13 @@ class Reload:
         """Create it. `public_key` is that of the key pair that the sockets use."""
         self.asked = False
         """Whether a reload is wanted. A signal handler may set this."""
-        self._last = ports.settings
+        self._last = deps.settings
         """The settings as of the last reload, also those that need a restart."""
         self._parts = parts
-        self._ports = ports
+        self._deps = deps
         self._read = read
         self._public_key = public_key
-        self._log = ports.log
+        self._log = deps.log
         self._manager = manager
 
     def turn(self) -> None:
@@ -63,12 +63,12 @@ class Reload:
         try:
             new = self._read()
             key_changed = load_key_file(new.key_file).public != self._public_key
-            demand_writable(new.audit)  # otherwise the next restart would fail
+            require_writable(new.audit)  # otherwise the next restart would fail
         except ConfigError as error:
             self._log.error("not reloaded", reason=str(error))
             return
         used = [key for key in differences(self._last, new) if key.startswith(_USED_AT_ONCE)]
-        unused = [key for key in differences(self._ports.settings, new) if not key.startswith(_USED_AT_ONCE)]
+        unused = [key for key in differences(self._deps.settings, new) if not key.startswith(_USED_AT_ONCE)]
         if key_changed:
             unused.append("key_file (another key pair)")
         self._last = new
@@ -83,8 +83,8 @@ class Reload:
         replica.settings = msgspec.structs.replace(
             replica.settings, priority=core.priority, priority_hold=core.priority_hold
         )
-        self._ports.files.pace.bytes_per_second = settings.raft.snapshot_mib_per_s * MIB
+        self._deps.files.pace.bytes_per_second = settings.raft.snapshot_mib_per_s * MIB
         self._parts.duties.use(settings.clients)
         self._parts.clients.use(settings.limits)
-        self._ports.roster.follow_file(contacts_in(settings), moved_in(settings), new_keys_in(settings))
-        self._ports.links.follow_roster()
+        self._deps.roster.follow_file(contacts_in(settings), moved_in(settings), new_keys_in(settings))
+        self._deps.links.follow_roster()

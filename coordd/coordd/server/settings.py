@@ -13,7 +13,7 @@ from coordd.processes.audit_file import AuditSettings
 from coordd.processes.data_dir import SERVER, UNNAMED_HOSTS, find_data, server_in
 from coordd.raft.settings import RaftSettings as CoreSettings
 from coordd.resolver.hosts import is_numeric, means_all
-from coordd.server.join_settings import MeetingSettings
+from coordd.server.join_settings import JoinPortSettings
 from coordd.settings.config import ADDRESS, NAME, PUBLIC_KEY, SERVER_ADDRESS, setting, table
 
 KIB = 1024
@@ -30,110 +30,115 @@ def _several(settings: object, count: int, thing: str, interval: str, span: str)
     """Yield a conflict if a span of time has no room for so many intervals."""
     each, found = getattr(settings, interval), getattr(settings, span)
     if found < count * each:
-        least = f"{interval} is {each}, so at least {count * each} ms"
-        yield span, f"= {found}: must be at least {count} {thing}s: {least}"
+        minimum = f"{interval} is {each}, so at least {count * each} ms"
+        yield span, f"= {found}: must be at least {count} {thing}s: {minimum}"
 
 
 @table
 class RaftSettings:
     """[raft]: timing, flow control, and when the log is compacted."""
 
-    heartbeat_ms: int = setting("how often a leader says that it leads", default=60, unit="ms", least=10, most=5_000)
+    heartbeat_ms: int = setting(
+        "how often a leader says that it leads", default=60, unit="ms", minimum=10, maximum=5_000
+    )
     election_ms: int = setting(
         "least base of the election timeout, which is drawn from one to two times that; the same on all servers; to lower"
         " it, keep each server down for the old value before it starts with the new one",
         default=300,
         unit="ms",
-        least=50,
-        most=60_000,
+        minimum=50,
+        maximum=60_000,
     )
-    election_most_ms: int = setting(
+    election_max_ms: int = setting(
         "what that base may grow to where the network or the disks are measured to be slow",
         default=3_000,
         unit="ms",
-        least=50,
-        most=60_000,
+        minimum=50,
+        maximum=60_000,
     )
     priority: int = setting(
         "servers of higher priority lead rather, as soon as they have caught up; none is preferred where it is equal",
         default=100,
         unit="points",
-        least=0,
-        most=1_000,
+        minimum=0,
+        maximum=1_000,
     )
     priority_hold_ms: int = setting(
         "for how long a server of higher priority must be healthy and caught up before it is handed leadership",
         default=10_000,
         unit="ms",
-        least=100,
-        most=3_600_000,
+        minimum=100,
+        maximum=3_600_000,
     )
     max_append_bytes: int = setting(
-        "entries in one message to a follower", default=256 * KIB, unit="bytes", least=KIB, most=4 * MIB
+        "entries in one message to a follower", default=256 * KIB, unit="bytes", minimum=KIB, maximum=4 * MIB
     )
     max_inflight_messages: int = setting(
         "messages with entries under way to one follower, at most; fewer where more would queue",
         default=64,
         unit="messages",
-        least=1,
-        most=1_024,
+        minimum=1,
+        maximum=1_024,
     )
     max_inflight_bytes: int = setting(
-        "entries under way to one follower, at most", default=4 * MIB, unit="bytes", least=KIB, most=256 * MIB
+        "entries under way to one follower, at most", default=4 * MIB, unit="bytes", minimum=KIB, maximum=256 * MIB
     )
     max_uncommitted_bytes: int = setting(
         "writes taken but not yet committed; above it clients are told to try again",
         default=16 * MIB,
         unit="bytes",
-        least=2 * MIB,
-        most=1024 * MIB,
+        minimum=2 * MIB,
+        maximum=1024 * MIB,
     )
     memory_tail_bytes: int = setting(
-        "newest entries kept in memory", default=32 * MIB, unit="bytes", least=MIB, most=4096 * MIB
+        "newest entries kept in memory", default=32 * MIB, unit="bytes", minimum=MIB, maximum=4096 * MIB
     )
     compact_after_entries: int = setting(
-        "applied entries behind which the log is cut", default=10_000, unit="entries", least=10, most=10_000_000
+        "applied entries behind which the log is cut", default=10_000, unit="entries", minimum=10, maximum=10_000_000
     )
     compact_after_bytes: int = setting(
         "size that the log may have; it is cut when half of that is new, if that comes first",
         default=64 * MIB,
         unit="bytes",
-        least=64 * KIB,
-        most=16_384 * MIB,
+        minimum=64 * KIB,
+        maximum=16_384 * MIB,
     )
     trailing_entries: int = setting(
         "entries that a cut leaves for slow followers, or fewer that take half of compact_after_bytes",
         default=5_000,
         unit="entries",
-        least=0,
-        most=10_000_000,
+        minimum=0,
+        maximum=10_000_000,
     )
     snapshot_chunk_bytes: int = setting(
         "one piece of a snapshot on its way to a follower",
         default=512 * KIB,
         unit="bytes",
-        least=4 * KIB,
-        most=4 * MIB,
+        minimum=4 * KIB,
+        maximum=4 * MIB,
     )
     snapshot_credits: int = setting(
-        "pieces of a snapshot under way at once", default=8, unit="pieces", least=1, most=64
+        "pieces of a snapshot under way at once", default=8, unit="pieces", minimum=1, maximum=64
     )
     snapshot_receivers: int = setting(
-        "followers that are sent a snapshot at once; others wait", default=2, unit="followers", least=1, most=64
+        "followers that are sent a snapshot at once; others wait", default=2, unit="followers", minimum=1, maximum=64
     )
     snapshot_mib_per_s: int = setting(
         "rate at which snapshots are copied, sent and verified beside the daily work",
         default=64,
         unit="MiB/s",
-        least=1,
-        most=100_000,
+        minimum=1,
+        maximum=100_000,
     )
 
     def conflicts(self) -> Iterator[tuple[str, str]]:
         yield from _several(self, _HEARTBEATS_PER_ELECTION, "heartbeat", "heartbeat_ms", "election_ms")
-        for least, most in (("election_ms", "election_most_ms"), ("max_append_bytes", "max_inflight_bytes")):
-            if getattr(self, most) < getattr(self, least):
-                yield most, f"= {getattr(self, most)}: must be at least {least}, which is {getattr(self, least)}"
+        for minimum, maximum in (("election_ms", "election_max_ms"), ("max_append_bytes", "max_inflight_bytes")):
+            if getattr(self, maximum) < getattr(self, minimum):
+                yield (
+                    maximum,
+                    f"= {getattr(self, maximum)}: must be at least {minimum}, which is {getattr(self, minimum)}",
+                )
 
 
 @table
@@ -144,51 +149,51 @@ class StorageSettings:
         "size of a write-ahead log at which it is moved into its database",
         default=16 * MIB,
         unit="bytes",
-        least=MIB,
-        most=1024 * MIB,
+        minimum=MIB,
+        maximum=1024 * MIB,
     )
     reserve_mib: int = setting(
         "space held back for the day on which the disk is full, so that what is under way still fits; on a small disk an"
         " eighth of it; 0 for none; writes are refused while there is no room for it",
         default=64,
         unit="MiB",
-        least=0,
-        most=65_536,
+        minimum=0,
+        maximum=65_536,
     )
     state_checkpoint_ms: int = setting(
         "how often the state is made durable; a restart applies again what came later",
         default=10_000,
         unit="ms",
-        least=100,
-        most=3_600_000,
+        minimum=100,
+        maximum=3_600_000,
     )
     state_checkpoint_entries: int = setting(
         "applied entries after which the state is made durable, if that comes first",
         default=50_000,
         unit="entries",
-        least=10,
-        most=10_000_000,
+        minimum=10,
+        maximum=10_000_000,
     )
     state_cache_mib: int = setting(
         "pages of the state kept in memory; what fits is read from the disk, and verified, only once",
         default=256,
         unit="MiB",
-        least=8,
-        most=65_536,
+        minimum=8,
+        maximum=65_536,
     )
     scrub_interval_s: int = setting(
         "how often the state's file is read again, to find bytes that have changed by themselves",
         default=60,
         unit="s",
-        least=1,
-        most=86_400,
+        minimum=1,
+        maximum=86_400,
     )
     compare_every_entries: int = setting(
         "how often the servers compare their states; the same on all of them",
         default=4_096,
         unit="entries",
-        least=16,
-        most=1_000_000,
+        minimum=16,
+        maximum=1_000_000,
     )
 
 
@@ -197,28 +202,36 @@ class ClientSettings:
     """[clients]: how long the cluster waits for clients and nodes that are silent."""
 
     expiry_s: int = setting(
-        "silence after which a client's numbered writes are forgotten", default=3_600, unit="s", least=10, most=604_800
+        "silence after which a client's numbered writes are forgotten",
+        default=3_600,
+        unit="s",
+        minimum=10,
+        maximum=604_800,
     )
-    beat_interval_ms: int = setting(
+    heartbeat_interval_ms: int = setting(
         "how often an agent says that its node lives; grows by itself with the number of nodes",
         default=1_000,
         unit="ms",
-        least=100,
-        most=60_000,
+        minimum=100,
+        maximum=60_000,
     )
-    beat_timeout_ms: int = setting(
+    heartbeat_timeout_ms: int = setting(
         "silence after which a node's check serfHealth turns critical",
         default=5_000,
         unit="ms",
-        least=500,
-        most=600_000,
+        minimum=500,
+        maximum=600_000,
     )
     reap_after_s: int = setting(
-        "silence after which a node is removed from the catalog", default=259_200, unit="s", least=60, most=31_536_000
+        "silence after which a node is removed from the catalog",
+        default=259_200,
+        unit="s",
+        minimum=60,
+        maximum=31_536_000,
     )
 
     def conflicts(self) -> Iterator[tuple[str, str]]:
-        yield from _several(self, 2, "beat", "beat_interval_ms", "beat_timeout_ms")
+        yield from _several(self, 2, "beat", "heartbeat_interval_ms", "heartbeat_timeout_ms")
 
 
 @table
@@ -226,23 +239,27 @@ class LimitSettings:
     """[limits]: above each limit a request is refused, or its client is told to try again."""
 
     pending_writes: int = setting(
-        "writes that wait for their commit", default=16_384, unit="writes", least=16, most=1_000_000
+        "writes that wait for their commit", default=16_384, unit="writes", minimum=16, maximum=1_000_000
     )
     pending_reads: int = setting(
-        "reads that wait for their index", default=16_384, unit="reads", least=16, most=1_000_000
+        "reads that wait for their index", default=16_384, unit="reads", minimum=16, maximum=1_000_000
     )
     watches: int = setting(
         "blocking reads and subscriptions of all clients; one connection gets a quarter",
         default=65_536,
         unit="watches",
-        least=16,
-        most=1_000_000,
+        minimum=16,
+        maximum=1_000_000,
     )
     watch_wait_ms: int = setting(
-        "longest wait of a blocking read", default=600_000, unit="ms", least=1_000, most=3_600_000
+        "longest wait of a blocking read", default=600_000, unit="ms", minimum=1_000, maximum=3_600_000
     )
     watch_idle_ms: int = setting(
-        "silence of a client after which its subscriptions end", default=30_000, unit="ms", least=25_000, most=3_600_000
+        "silence of a client after which its subscriptions end",
+        default=30_000,
+        unit="ms",
+        minimum=25_000,
+        maximum=3_600_000,
     )
 
 
@@ -267,7 +284,7 @@ class MovedServer:
 
 
 @table
-class ServerSettings(MeetingSettings):
+class ServerSettings(JoinPortSettings):
     """The whole configuration file of a server."""
 
     name: str = setting(
@@ -444,7 +461,7 @@ def core_settings(raft: RaftSettings) -> CoreSettings:
     return CoreSettings(
         heartbeat_interval=raft.heartbeat_ms / 1000,
         election_timeout=election,
-        max_election_timeout=raft.election_most_ms / 1000,
+        max_election_timeout=raft.election_max_ms / 1000,
         lease_duration=0.8 * election,
         priority=raft.priority,
         priority_hold=raft.priority_hold_ms / 1000,

@@ -18,7 +18,7 @@ from coordd.services.service import Field
 from coordd.settings.config import HOST_PORT, Form, Setting, build, make_table, raised_by
 
 LONGEST_MS = 366 * 24 * 3600 * 1000
-MOST_RESULTS = 1_000
+MAX_RESULTS = 1_000
 """Most results in a row that may be required before a check changes its status."""
 NODE_CHECK = "serfHealth"
 """The check by which the leader tells whether the agent of a node is alive."""
@@ -62,7 +62,7 @@ UNIT = Form(
 PORT = Form("a port such as 5432 or 53/udp", raised_by(split_port))
 GRPC = Form("host:port or host:port/service", lambda text: HOST_PORT.find_fault(text.partition("/")[0]))
 _ABSOLUTE = Form("an absolute path", lambda text: None if text.startswith("/") else "does not begin with /")
-_TIME: Mapping[str, Any] = {"unit": "ms", "most": LONGEST_MS}
+_TIME: Mapping[str, Any] = {"unit": "ms", "maximum": LONGEST_MS}
 
 
 class Kind(NamedTuple):
@@ -102,7 +102,7 @@ def _field(name: str, consul: str, help: str, option: str = "", **facts: Any) ->
     return Field(name, _TYPES[name], Setting(help=help, default=_DEFAULTS[name], **facts), consul, option=option)
 
 
-def _figure_kind(
+def _metric_kind(
     name: str, metavar: str, help: str, unit: str, warning: int, critical: int, *, about_host: bool, **facts: Any
 ) -> Kind:
     result = f"warns above {warning} % {unit}, critical above {critical} %"
@@ -177,7 +177,7 @@ KINDS: tuple[Kind, ...] = (
             "ttl_ms",
             "TTL",
             "the service reports at least this often; 0 for another kind of check",
-            least=0,
+            minimum=0,
             **_TIME,
         ),
         "DURATION",
@@ -223,11 +223,11 @@ KINDS: tuple[Kind, ...] = (
         "passes while the port is open",
         about_host=False,
     ),
-    _figure_kind(
+    _metric_kind(
         "disk", "PATH", "path on the file system that must have space", "used", 85, 95, about_host=True, form=_ABSOLUTE
     ),
-    _figure_kind("memory", "", "look at the memory that is in use on this host", "used", 90, 95, about_host=False),
-    _figure_kind(
+    _metric_kind("memory", "", "look at the memory that is in use on this host", "used", 90, 95, about_host=False),
+    _metric_kind(
         "load", "", "look at this host's load over 5 minutes", "of its processors", 200, 500, about_host=False
     ),
 )
@@ -236,12 +236,12 @@ ABOUT_HOST = (*(kind.field for kind in KINDS if kind.about_host), "tls_ca_file")
 """Fields whose checks reveal which processes and files a host has. Clients that may only register
 services over HTTP must not learn that."""
 
-_RESULTS: Mapping[str, Any] = {"unit": "results", "least": 0, "most": MOST_RESULTS}
+_RESULTS: Mapping[str, Any] = {"unit": "results", "minimum": 0, "maximum": MAX_RESULTS}
 _SHARED = (
     _field("id", "CheckID", "the check's id; service:<id of the service> if empty", "check-id", form=_FREE_ID),
     _field("name", "Name", "name shown to people", "check-name"),
-    _field("interval_ms", "Interval", "time between two runs", least=100, **_TIME),
-    _field("timeout_ms", "Timeout", "longest time that one run may take", "check-timeout", least=100, **_TIME),
+    _field("interval_ms", "Interval", "time between two runs", minimum=100, **_TIME),
+    _field("timeout_ms", "Timeout", "longest time that one run may take", "check-timeout", minimum=100, **_TIME),
     _field("success_before_passing", "SuccessBeforePassing", "successes in a row before it passes again", **_RESULTS),
     _field("failures_before_critical", "FailuresBeforeCritical", "failures in a row before it is critical", **_RESULTS),
     _field(
@@ -262,13 +262,13 @@ _SHARED = (
         "deregister_critical_service_after_ms",
         "DeregisterCriticalServiceAfter",
         "time after which the service is deregistered if this check stays critical, at least a minute; 0: never",
-        least=0,
+        minimum=0,
         **_TIME,
     ),
 )
 """Settings that every check has."""
 
-_LIMIT: Mapping[str, Any] = {"unit": "%", "least": 0, "most": 100_000}
+_LIMIT: Mapping[str, Any] = {"unit": "%", "minimum": 0, "maximum": 100_000}
 _OPTIONS = (
     _field("warning_above", "", "above this it warns; 0 for the kind's own limit", **_LIMIT),
     _field("critical_above", "", "above this it is critical; 0 for the kind's own limit", **_LIMIT),

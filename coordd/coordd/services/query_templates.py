@@ -21,7 +21,7 @@ from coordd.expressions.patterns import compile_pattern
 from coordd.messages.prepared_query import PreparedQuery
 
 MAX_LENGTH = 1024
-_MOST_CALLS = 100
+_MAX_CALLS = 100
 """Limit for one text. Calls may be nested."""
 
 _TOKEN = re.compile(r'\s*(?:(?P<word>[A-Za-z_][\w.]*)|(?P<number>[0-9]+)|"(?P<text>[^"]*)"|(?P<sign>[^\s]))')
@@ -57,22 +57,22 @@ def fill(query: PreparedQuery, name: str) -> PreparedQuery:
         except InvalidError as error:
             raise InvalidError(f"Bad format '{value}' in Service.{where}: {error.text}") from error
 
-    def texts(given: tuple[str, ...], where: str) -> tuple[str, ...]:
+    def strings(given: tuple[str, ...], where: str) -> tuple[str, ...]:
         return tuple(text(one, f"{where}[{number}]") for number, one in enumerate(given))
 
     def table(given: dict[str, str], where: str) -> dict[str, str]:
         return {key: text(value, f"{where}[{key}]") for key, value in given.items()}
 
-    tags = texts(query.tags, "Tags")
+    tags = strings(query.tags, "Tags")
     return msgspec.structs.replace(
         query,
         service=text(query.service, "Service"),
         tags=tuple(tag for tag in tags if tag) if query.remove_empty_tags else tags,
         near=text(query.near, "Near"),
-        ignore_checks=texts(query.ignore_checks, "IgnoreCheckIDs"),
+        ignore_checks=strings(query.ignore_checks, "IgnoreCheckIDs"),
         node_meta=table(query.node_meta, "NodeMeta"),
         service_meta=table(query.service_meta, "ServiceMeta"),
-        datacenters=texts(query.datacenters, "Failover.Datacenters"),
+        datacenters=strings(query.datacenters, "Failover.Datacenters"),
     )
 
 
@@ -134,8 +134,8 @@ class _Text:
         if self._text[self._at : self._at + 1] == "(":
             self._at += 1
             self._calls += 1
-            if self._calls > _MOST_CALLS:
-                raise self._fault(start, f"more than {_MOST_CALLS} functions called")
+            if self._calls > _MAX_CALLS:
+                raise self._fault(start, f"more than {_MAX_CALLS} functions called")
             argument = self._expression()
             self._take('")"', lambda kind, sign: sign == ")")
             return self._call(name, argument, start)

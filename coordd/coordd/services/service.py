@@ -9,7 +9,7 @@ import msgspec
 from coordd.messages.command import FieldValue, ServiceDefinition
 from coordd.messages.validation import MAX_PORT, MAX_WEIGHT
 from coordd.settings.config import HOST, TEXT, UNSET, Setting
-from coordd.settings.formats import ELSEWHERE
+from coordd.settings.formats import REMOTE
 
 Document: TypeAlias = Literal["agent", "entry", "flat", "node", "check"]
 """The documents in which Consul's API shows these things: a service at its agent, as part of a node
@@ -88,7 +88,7 @@ SERVICE: tuple[Field, ...] = (
     Field(
         "port",
         int,
-        Setting(help="the port where it listens", default=0, unit="port", least=0, most=MAX_PORT),
+        Setting(help="the port where it listens", default=0, unit="port", minimum=0, maximum=MAX_PORT),
         "Port",
         left_out=frozenset({"entry"}),
     ),
@@ -104,13 +104,13 @@ SERVICE: tuple[Field, ...] = (
     Field(
         "weight_passing",
         int,
-        Setting(help="its weight among SRV records", default=1, unit="weight", least=1, most=MAX_WEIGHT),
+        Setting(help="its weight among SRV records", default=1, unit="weight", minimum=1, maximum=MAX_WEIGHT),
         "Weights.Passing",
     ),
     Field(
         "weight_warning",
         int,
-        Setting(help="its weight while in state warning", default=1, unit="weight", least=0, most=MAX_WEIGHT),
+        Setting(help="its weight while in state warning", default=1, unit="weight", minimum=0, maximum=MAX_WEIGHT),
         "Weights.Warning",
     ),
     Field(
@@ -133,7 +133,7 @@ SERVICE: tuple[Field, ...] = (
         Setting(
             help="where DNS finds it while no instance here is healthy: dc2, or another-name@dc2, or tag.name@dc2",
             default=(),
-            form=ELSEWHERE,
+            form=REMOTE,
         ),
         "Failover",
         is_later=True,

@@ -4,7 +4,7 @@ wrong with the file.
     @table
     class Settings:
         name: str = setting("the server's name")
-        retries: int = setting("attempts before giving up", default=3, least=1, most=10)
+        retries: int = setting("attempts before giving up", default=3, minimum=1, maximum=10)
 
     load(Settings, Path("server.toml")).retries
     # ConfigError: server.toml: retries = 11: must be a whole number from 1 to 10 (line 2)
@@ -37,6 +37,7 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any, NamedTuple, TypeVar, dataclass_transform
 
+from coordd.aliases import SETTINGS as FORMER_NAMES
 from coordd.errors import ConfigError
 from coordd.settings.confusables import character_fault
 from coordd.settings.formats import *  # noqa: F403  # programs import them from here
@@ -57,8 +58,8 @@ class Setting:
     default: Any = UNSET
     unit: str = ""
     """Unit of a number: ms, s, bytes, entries, …"""
-    least: float | None = None
-    most: float | None = None
+    minimum: float | None = None
+    maximum: float | None = None
     choices: tuple[str, ...] = ()
     form: Form | None = None
     secret: bool = False
@@ -75,10 +76,10 @@ class Setting:
         if self.form is not None:
             return self.form.text
         words = _KIND_WORDS.get(_bare(kind), "a table")
-        if self.least is not None and self.most is not None:
-            words += f" from {self.least} to {self.most}"
-        elif self.least is not None:
-            words += f", at least {self.least}"
+        if self.minimum is not None and self.maximum is not None:
+            words += f" from {self.minimum} to {self.maximum}"
+        elif self.minimum is not None:
+            words += f", at least {self.minimum}"
         return f"{words} ({self.unit})" if self.unit else words
 
     def find_fault(self, value: Any) -> str | None:
@@ -87,8 +88,8 @@ class Setting:
             return ""
         if self.form is None or value == self.default:
             return None
-        texts = value.values() if isinstance(value, dict) else (value,) if isinstance(value, str) else value
-        return next((f" ({why})" for text in texts if (why := self.form.find_fault(text)) is not None), None)
+        strings = value.values() if isinstance(value, dict) else (value,) if isinstance(value, str) else value
+        return next((f" ({why})" for text in strings if (why := self.form.find_fault(text)) is not None), None)
 
 
 _KIND_WORDS: dict[Any, str] = {
@@ -107,15 +108,22 @@ def setting(
     *,
     default: Any = UNSET,
     unit: str = "",
-    least: float | None = None,
-    most: float | None = None,
+    minimum: float | None = None,
+    maximum: float | None = None,
     choices: Iterable[str] = (),
     form: Form | None = None,
     secret: bool = False,
 ) -> Any:
     """Define one field of a table, which is required without `default`."""
     described = Setting(
-        help=help, default=default, unit=unit, least=least, most=most, choices=tuple(choices), form=form, secret=secret
+        help=help,
+        default=default,
+        unit=unit,
+        minimum=minimum,
+        maximum=maximum,
+        choices=tuple(choices),
+        form=form,
+        secret=secret,
     )
     return _as_field(described)
 
@@ -198,10 +206,10 @@ def _table_type(kind: Any) -> tuple[type | None, bool]:
 def is_table(kind: Any) -> bool:
     """Return whether a setting is always a table. Then only the settings in it have values."""
     inner, many = _table_type(kind)
-    return inner is not None and not many and not _may_be_texts(kind)
+    return inner is not None and not many and not _may_be_strings(kind)
 
 
-def _may_be_texts(kind: Any) -> bool:
+def _may_be_strings(kind: Any) -> bool:
     return isinstance(kind, types.UnionType) and tuple[str, ...] in typing.get_args(kind)
 
 
@@ -263,15 +271,15 @@ def read_text(path: Path, form: str, encoding: str = "") -> str:
         raise ConfigError(f"{path}: is not valid {form}: line {line} has {byte}; save the file as UTF-8") from error
 
 
-def read_bytes(path: Path, most: int) -> bytes:
-    """Return the content of a file. Raises: ConfigError, also if it has more than `most` bytes."""
+def read_bytes(path: Path, maximum: int) -> bytes:
+    """Return the content of a file. Raises: ConfigError, also if it has more than `maximum` bytes."""
     try:
         with path.open("rb") as file:
-            content = file.read(most + 1)
+            content = file.read(maximum + 1)
     except OSError as error:
         raise ConfigError(f"{path}: can't be read: {os.strerror(error.errno or 0).lower()}") from error
-    if len(content) > most:
-        raise ConfigError(f"{path}: is larger than {most} bytes, which no such file should be")
+    if len(content) > maximum:
+        raise ConfigError(f"{path}: is larger than {maximum} bytes, which no such file should be")
     return content
 
 
@@ -295,18 +303,18 @@ def build(
     cls: type[T],
     values: Mapping[str, Any],
     source: str,
-    folder: Path | None = None,
+    directory: Path | None = None,
     given: Mapping[str, Given] = MappingProxyType({}),
 ) -> T:
     """Create a table from values as TOML gives them. Errors name `source`, and relative paths begin
-    at `folder`. For `given` see `load`. Raises: ConfigError."""
-    return _Builder(cls, source, folder or Path(), given=given).table(cls, values, "")
+    at `directory`. For `given` see `load`. Raises: ConfigError."""
+    return _Builder(cls, source, directory or Path(), given=given).table(cls, values, "")
 
 
 def from_text(kind: Any, text: str) -> Any:
     """Convert the text of an environment variable or option to the type `kind`. One that does not
     fit is returned unchanged, so that `build` refuses it with the usual error."""
-    kind = tuple[str, ...] if _may_be_texts(kind) else _bare(kind)
+    kind = tuple[str, ...] if _may_be_strings(kind) else _bare(kind)
     if kind is bool:
         return {"true": True, "1": True, "false": False, "0": False}.get(text.lower(), text)
     if kind in (int, float):
@@ -351,7 +359,7 @@ class _Builder:
         self,
         root: type,
         source: str,
-        folder: Path,
+        directory: Path,
         text: str = "",
         given: Mapping[str, Given] = MappingProxyType({}),
     ) -> None:
@@ -360,13 +368,18 @@ class _Builder:
         self._given = given
         self._root = root
         self._source = source
-        self._folder = folder
+        self._directory = directory
 
     def table(self, cls: type[T], values: Any, prefix: str) -> T:
         fields = _fields(cls)
         if not isinstance(values, Mapping):
             raise self._error(prefix.rstrip("."), f"= {values!r}: must be a table")
         values = {key if key in fields or key.lower() in values else key.lower(): one for key, one in values.items()}
+        for former in values.keys() & FORMER_NAMES.keys():
+            if (current := FORMER_NAMES[former]) in fields:
+                if current in values:
+                    raise self._error(prefix + former, f"is the former name of {current}; set only one of them")
+                values[current] = values.pop(former)
         values |= self._given_in(prefix, values, fields)
         for key in values:
             if key not in fields:
@@ -396,7 +409,7 @@ class _Builder:
 
     def _value(self, kind: Any, described: Setting, value: Any, key: str) -> Any:
         inner, many = _table_type(kind)
-        if isinstance(value, list) and _may_be_texts(kind):
+        if isinstance(value, list) and _may_be_strings(kind):
             return self._plain(tuple[str, ...], described, value, key)
         if inner is None:
             return self._plain(kind, described, value, key)
@@ -412,7 +425,7 @@ class _Builder:
         if fault is not None:
             shown = "…" if described.secret else repr(value)
             raise self._error(key, f"= {shown}: must be {described.allowed(kind)}{fault}")
-        return self._folder / os.path.expanduser(converted) if isinstance(converted, Path) else converted
+        return self._directory / os.path.expanduser(converted) if isinstance(converted, Path) else converted
 
     def _unknown(self, prefix: str, key: str, fields: Mapping[str, object]) -> ConfigError:
         here = [prefix + name for name in fields]
@@ -455,8 +468,10 @@ def _line_of(key: str, text: str) -> int:
                 counts[table] = counts.get(table, -1) + 1
                 table += f"[{counts[table]}]"
             lines[table] = number
-        elif found := _KEY.match(line):
-            lines.setdefault(".".join([*filter(None, [table]), *_names(found[1])]), number)
+        elif assignment := _KEY.match(line):
+            *above, name = *filter(None, [table]), *_names(assignment[1])
+            for spelling in (name, FORMER_NAMES.get(name, name)):
+                lines.setdefault(".".join([*above, spelling]), number)
     while key and key not in lines:
         key = key[: max(key.rfind("."), key.rfind("["), 0)]
     return lines.get(key, 0)
@@ -495,7 +510,7 @@ def _in_range(described: Setting, value: Any) -> bool:
         return value in described.choices
     if isinstance(value, int | float) and not isinstance(value, bool):
         # Written so that NaN, which compares false with everything, is refused.
-        return (described.least is None or value >= described.least) and (
-            described.most is None or value <= described.most
+        return (described.minimum is None or value >= described.minimum) and (
+            described.maximum is None or value <= described.maximum
         )
     return True

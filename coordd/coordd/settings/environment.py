@@ -29,6 +29,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import TypeVar
 
+from coordd.aliases import SETTINGS as FORMER_NAMES
 from coordd.errors import ConfigError
 from coordd.settings.config import Given, Row, build, describe, from_text, is_table, load, read_text
 from coordd.settings.formats import without_quotes
@@ -103,8 +104,16 @@ def _read_value(variable: str, path: Path) -> str:
 
 
 def _variables(cls: type, prefix: str) -> dict[str, Row]:
-    """Return the row of each setting that has a variable. A table has none, but its settings do."""
-    return {_variable(prefix, row.key): row for row in describe(cls) if "[]" not in row.key and not is_table(row.kind)}
+    """Return the row of each setting that has a variable. A table has none, but its settings do.
+    Former names come first, so that a variable with the current name overrides them."""
+    rows = {row.key: row for row in describe(cls) if "[]" not in row.key and not is_table(row.kind)}
+    former = {
+        key.removesuffix(current) + name: row
+        for name, current in FORMER_NAMES.items()
+        for key, row in rows.items()
+        if key.rpartition(".")[2] == current
+    }
+    return {_variable(prefix, key): row for key, row in (former | rows).items()}
 
 
 def _variable(prefix: str, key: str) -> str:

@@ -159,7 +159,7 @@ PUBLIC_KEY = Form(
     "a public key of 40 characters, as `coordctl keys generate` prints it",
     _matches(r"[0-9A-Za-z.:+=^!/*?&<>()\[\]{}@%$#-]{40}"),
 )
-ELSEWHERE = Form(
+REMOTE = Form(
     "a joined datacenter, perhaps with another service there, such as dc2 or standby.web@dc2",
     _matches(rf"(?=.{{1,511}}\Z)(([^@\s]+\.)?[^@.\s]+@)?{_LABEL}"),
 )

@@ -117,16 +117,16 @@ def outside_address() -> str:
     return next(filter(is_reachable, found), "")
 
 
-def _default_interfaces(folder: Path = Path("/proc/self/net")) -> list[str]:
+def _default_interfaces(directory: Path = Path("/proc/self/net")) -> list[str]:
     """Return the interfaces with a default route, those for IPv4 and the preferred ones first."""
     found: list[tuple[int, int, str]] = []
     with suppress(OSError):
-        for line in (folder / "route").read_text().splitlines()[1:]:
+        for line in (directory / "route").read_text().splitlines()[1:]:
             name, to, _, flags, _, _, metric, mask = line.split()[:8]
             if int(to, 16) == int(mask, 16) == 0 and int(flags, 16) & _ROUTE_UP:
                 found.append((4, int(metric), name))
     with suppress(OSError):
-        for line in (folder / "ipv6_route").read_text().splitlines():
+        for line in (directory / "ipv6_route").read_text().splitlines():
             to, length, _, _, _, metric, _, _, flags, name = line.split()
             if int(to, 16) == int(length, 16) == 0 and int(flags, 16) & _ROUTE_UP and name != "lo":
                 found.append((6, int(metric, 16), name))

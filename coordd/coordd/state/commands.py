@@ -152,7 +152,7 @@ class Commands:
 
     def run(self, command: Command) -> Result:
         """Apply a command. Raises: Refused, before anything was changed; UnsupportedError."""
-        groups.demand_here(self._rows, command)
+        groups.require_here(self._rows, command)
         if type(command) in _OF_ONE_TERM and command.term != self._rows.term:  # type: ignore[union-attr]
             return Done(self._rows.index, ok=False)
         return self._apply[type(command)](self._rows, command)
@@ -162,11 +162,11 @@ class Commands:
         a command must not get into the log, which strangers could fill."""
         try:
             if isinstance(command, c.AclBootstrap | access.AclStart):
-                acl.demand_startable(self._rows, command)
+                acl.require_startable(self._rows, command)
             elif isinstance(command, access.AclEnrol):
-                enrolment.demand_join_token(self._rows, command)
+                enrolment.require_join_token(self._rows, command)
             elif isinstance(command, datacenter.JoinDatacenter) and command.secret:
-                datacenters.demand_joinable(self._rows, command, date)
+                datacenters.require_joinable(self._rows, command, date)
         except Refused as refused:
             return refused
         return None

@@ -35,8 +35,8 @@ from coordd.state.schema import DatacenterRow, GroupRow, HomeRow
 from coordd.state.topics import KV, fold
 from coordd.types import Member
 
-MOST_GROUPS = 8
-MOST_HOMES = 64
+MAX_GROUPS = 8
+MAX_HOMES = 64
 """Each command and query is compared with all of them."""
 PORTS_APART = 10
 _HIGHEST_PORT = 65_530
@@ -50,7 +50,7 @@ def address_of(address: str, number: int) -> str:
     return f"{host}:{int(port) + PORTS_APART * number}"
 
 
-def demand_here(rows: Rows, item: Command | Query) -> None:
+def require_here(rows: Rows, item: Command | Query) -> None:
     """Raises: Refused with `moved` if the request is for keys that live elsewhere."""
     if not rows.homes.count:
         return
@@ -88,8 +88,8 @@ def add(rows: Rows, command: AddGroup) -> Done:
     ):
         raise Refused("conflict", f"another cluster is named {name} already")
     taken = {row.number for row in rows.groups.select("ORDER BY name")}
-    if len(taken) >= MOST_GROUPS:
-        raise Refused("busy", f"at most {MOST_GROUPS} groups can be beside a cluster")
+    if len(taken) >= MAX_GROUPS:
+        raise Refused("busy", f"at most {MAX_GROUPS} groups can be beside a cluster")
     known = rows.configuration
     number = _free_number(known.members if known is not None else (), taken)
     servers = tuple(_beside(member, number) for member in known.members if member.voter) if known is not None else ()
@@ -111,7 +111,7 @@ def _free_number(members: tuple[Member, ...], taken: set[int]) -> int:
     host, with ports close to each other. Raises: Refused."""
     own = [address for one in members for address in (one.raft_address, one.client_address)]
     used = {address_of(one, number) for one in own for number in (0, *taken)}
-    for number in range(1, MOST_GROUPS + 1):
+    for number in range(1, MAX_GROUPS + 1):
         if number not in taken and used.isdisjoint(address_of(one, number) for one in own):
             return number
     raise Refused("conflict", "the ports of servers on one host are too close to each other for another group")
@@ -188,8 +188,8 @@ def move(rows: Rows, command: MoveKeys) -> Done:
     where, bounds, _ = keys_within(rows, prefix, prefix_end(prefix), rows.kv)
     if held := rows.kv.column("key", f"WHERE {where} AND session <> '' LIMIT 1", bounds):
         raise Refused("conflict", f"{str(held[0])[:64]!a} belongs to a session or lease, which can't move")
-    if home is None and rows.homes.count >= MOST_HOMES:
-        raise Refused("busy", f"at most {MOST_HOMES} prefixes can move")
+    if home is None and rows.homes.count >= MAX_HOMES:
+        raise Refused("busy", f"at most {MAX_HOMES} prefixes can move")
     for copy in rows.copies.select("ORDER BY prefix"):
         if not (copy.prefix.startswith(prefix) or prefix.startswith(copy.prefix)):
             continue
@@ -226,7 +226,7 @@ def epoch_of(rows: Rows, prefix: str) -> tuple[int, str] | None:
     home = rows.homes.get(prefix) if rows.homes.count else None
     if home is not None and home.cluster and not home.stage:
         return home.epoch, rows.datacenters.need(home.cluster).cluster_id
-    demand_here(rows, KvList(prefix))
+    require_here(rows, KvList(prefix))
     return (home.epoch, rows.cluster_id()) if home is not None else None
 
 
@@ -235,9 +235,9 @@ def known_epoch(rows: Rows, prefix: str, source: str) -> int:
     here, or while the other cluster still copies what was here. A datacenter that is not on the
     same servers can only be followed for keys that live here."""
     if not are_together(rows, source):
-        demand_here(rows, KvList(prefix))
+        require_here(rows, KvList(prefix))
         return 0
-    if not _live_elsewhere(rows, prefix):
+    if not _live_remote(rows, prefix):
         raise Refused("conflict", f"the keys below {prefix[:64]!a} live here")
     home = rows.homes.get(prefix)
     if home is not None and home.cluster and not home.stage:
@@ -245,10 +245,10 @@ def known_epoch(rows: Rows, prefix: str, source: str) -> int:
     return home.epoch if home is not None else 0
 
 
-def _live_elsewhere(rows: Rows, prefix: str) -> bool:
+def _live_remote(rows: Rows, prefix: str) -> bool:
     """Return whether all keys with a prefix live in another cluster. Raises: Refused if only some do."""
     try:
-        demand_here(rows, KvList(prefix))
+        require_here(rows, KvList(prefix))
     except Refused as refused:
         if refused.code != "moved":
             raise

@@ -32,7 +32,7 @@ from coordd.state.topics import prefix_range
 from coordd.types import Index, Term
 
 _NEEDS = commands.NEEDS | queries.NEEDS | OF_REQUESTS
-_MOST_PARTS = 1000
+_MAX_PARTS = 1000
 """Beyond this, clients must ask for parts themselves (`KvDeleteTree.in_parts`)."""
 
 
@@ -71,7 +71,7 @@ class LeaderQuestions:
         return dict(zip(map(str, ids), map(str, accessors), strict=True))
 
     @property
-    def most_events(self) -> int:
+    def max_events(self) -> int:
         return self._rows.limits.events
 
     def outgrows_removal(self, command: Register | CreateSession) -> bool:
@@ -102,8 +102,8 @@ class LeaderQuestions:
                 return [*restore.ends_before(rows, command, term)]
             case KvDeleteTree(in_parts=False) if rows.feature_level >= 4 and not has_copies(rows, command.prefix):
                 where, bounds = prefix_range("key", command.prefix)
-                portions = rows.kv.scalar("count(*)", f"WHERE {where}", bounds) // rows.portion
-                return [msgspec.structs.replace(command, in_parts=True)] * min(portions, _MOST_PARTS)
+                chunks = rows.kv.scalar("count(*)", f"WHERE {where}", bounds) // rows.chunk
+                return [msgspec.structs.replace(command, in_parts=True)] * min(chunks, _MAX_PARTS)
             case AclRemoveMethod():
                 return _logouts(rows, command, term)
         return []
@@ -125,8 +125,8 @@ class LeaderQuestions:
     def has_ending_sessions(self) -> bool:
         return self._rows.ending_sessions.count > 0
 
-    def token_expiry(self, most: int = 1) -> list[tuple[int, str, Index]]:
-        return next_expiry(self._rows, most)
+    def token_expiry(self, maximum: int = 1) -> list[tuple[int, str, Index]]:
+        return next_expiry(self._rows, maximum)
 
     def has_expired(self, accessor: str, date: int) -> bool:
         return has_expired(self._rows, accessor, date)

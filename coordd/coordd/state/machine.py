@@ -136,7 +136,7 @@ class Machine(LeaderQuestions):
         self.held: list[tuple[Term, bytes]] = []
         """Entries that were applied, but are not committed in the file yet."""
         self._held_bytes = 0
-        self.most_held_bytes = _HELD_BYTES
+        self.max_held_bytes = _HELD_BYTES
         """Less on a small disk, where a large transaction would not fit."""
         self._undoable = False
         """Whether each command runs in a savepoint of its own: from a bug until the next commit."""
@@ -168,7 +168,7 @@ class Machine(LeaderQuestions):
         with closed_on_error(path, machine._connection):
             machine._rows.create_missing()
             machine._load()
-            _demand_whole(path, machine)
+            _require_whole(path, machine)
         return machine
 
     @classmethod
@@ -228,7 +228,7 @@ class Machine(LeaderQuestions):
                 self._rows.changes = set()
                 self._undoable = True
                 applied = self._take(first, chain(taken, entries))
-            enough = len(self.held) >= _HELD_ENTRIES or self._held_bytes >= self.most_held_bytes
+            enough = len(self.held) >= _HELD_ENTRIES or self._held_bytes >= self.max_held_bytes
             if enough or not (held and self.held):
                 self._finish()
                 self._connection.execute("COMMIT")
@@ -296,7 +296,7 @@ class Machine(LeaderQuestions):
             sessions.end_waiting(rows)
         if rows.unsettled:
             locks.settle(rows)
-        if rows.topics.count > rows.most_topics:
+        if rows.topics.count > rows.max_topics:
             rows.reap_topics()
         if header.client and known is None:
             self.clients.record(header, result)
@@ -498,11 +498,11 @@ def _check(path: str, machine: Machine) -> bool:
     require_format(path, version)
     complete = not machine._rows.leave_out_missing()
     machine._load()
-    _demand_whole(path, machine)  # first: a damaged level must not look like that of a newer version
+    _require_whole(path, machine)  # first: a damaged level must not look like that of a newer version
     require_supported(path, machine.feature_level)
     return complete
 
 
-def _demand_whole(path: str, machine: Machine) -> None:
+def _require_whole(path: str, machine: Machine) -> None:
     if not machine.verify():
         raise DamagedError(f"{path} is damaged: its rows do not have the digest that was stored with them")

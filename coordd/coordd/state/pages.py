@@ -18,9 +18,9 @@ from coordd.state.rows import Rows
 from coordd.state.schema import CheckRow, LockRow, ServiceRow
 from coordd.state.topics import key_range, prefix_range
 
-MOST_ROWS, MOST_KEYS = 1000, 8000
-MOST_BYTES = 1 << 20
-MOST_LOCKS = 250
+MAX_ROWS, MAX_KEYS = 1000, 8000
+MAX_BYTES = 1 << 20
+MAX_LOCKS = 250
 """Each lock is shown with all who hold it or wait for it."""
 _INSTANCE_BYTES = 4 * 1024
 """Each instance is shown with its node and its checks."""
@@ -39,15 +39,15 @@ def pairs(
     rows: Rows, prefix: str, after: str, authorizer: Authorizer, part: tuple[str, str] | None = None
 ) -> tuple[list[KvRow], str]:
     found: list[KvRow] = []
-    room = MOST_BYTES
+    room = MAX_BYTES
     for where, bounds in readable(prefix, after, authorizer, part):
         tail = f"{where} ORDER BY key LIMIT ?"
-        limited: tuple[SqlValue, ...] = (*bounds, MOST_ROWS - len(found))
+        limited: tuple[SqlValue, ...] = (*bounds, MAX_ROWS - len(found))
         sizes = [int(size) for size in rows.kv.column("length(value)", tail, limited)]
         count = _fitting(sizes, room, at_least=not found)
         found += rows.kv.select(tail, (*bounds, count))
         room -= sum(sizes[:count])
-        if count < len(sizes) or len(found) == MOST_ROWS:
+        if count < len(sizes) or len(found) == MAX_ROWS:
             return found, found[-1].key
     return found, ""
 
@@ -57,9 +57,9 @@ def keys(
 ) -> tuple[list[str], str]:
     found: list[str] = []
     for where, bounds in readable(prefix, after, authorizer, part):
-        limit = MOST_KEYS - len(found)
+        limit = MAX_KEYS - len(found)
         found += [str(key) for key in rows.kv.column("key", f"{where} ORDER BY key LIMIT ?", (*bounds, limit))]
-        if len(found) == MOST_KEYS:
+        if len(found) == MAX_KEYS:
             return found, found[-1]
     return found, ""
 
@@ -128,9 +128,9 @@ def locks(rows: Rows, prefix: str, after: str | None, authorizer: Authorizer) ->
     """Return one page of the locks that the token may read, or all of them if `after` is None."""
     found: list[LockRow] = []
     for where, bounds in readable(prefix, after or "", authorizer, of="lock"):
-        most = -1 if after is None else MOST_LOCKS - len(found)
-        found += rows.locks.select(f"{where} ORDER BY name LIMIT ?", (*bounds, most))
-        if len(found) == MOST_LOCKS and after is not None:
+        maximum = -1 if after is None else MAX_LOCKS - len(found)
+        found += rows.locks.select(f"{where} ORDER BY name LIMIT ?", (*bounds, maximum))
+        if len(found) == MAX_LOCKS and after is not None:
             return found, found[-1].name
     return found, ""
 
@@ -140,9 +140,9 @@ def _by_node(
 ) -> tuple[list[Row], str]:
     node, _, one = after.partition(_BETWEEN)
     tail = f"WHERE {' AND '.join([*where, '(node, id) > (?, ?)'])} ORDER BY node, id LIMIT ?"
-    found = table.select(tail, (*values, node, one, MOST_ROWS))
-    shown = found[: _fitting([size(row) for row in found], MOST_BYTES)]
-    if not shown or (len(shown) == len(found) and len(found) < MOST_ROWS):
+    found = table.select(tail, (*values, node, one, MAX_ROWS))
+    shown = found[: _fitting([size(row) for row in found], MAX_BYTES)]
+    if not shown or (len(shown) == len(found) and len(found) < MAX_ROWS):
         return shown, ""
     return shown, f"{shown[-1].node}{_BETWEEN}{shown[-1].id}"
 

@@ -44,7 +44,7 @@ from coordd.state.topics import KV, KV_PREFIX, Topic, fold, topic_to_watch
 
 _FEW = 8
 """For up to so many instances the checks are looked up one by one."""
-_MOST_IDS = 100
+_MAX_IDS = 100
 _ALL_INSTANCES: tuple[Topic, ...] = (("services",), ("instances",), ("nodes",))
 
 
@@ -78,7 +78,7 @@ def answer(rows: Rows, query: q.Query, authorizer: Authorizer, accessor: str) ->
     ):
         return nothing
     try:
-        groups.demand_here(rows, query)
+        groups.require_here(rows, query)
         return _KINDS[type(query)].answer(rows, query, authorizer, accessor)
     except Refused as refusal:
         raise request_error(refusal.code, refusal.text) from refusal
@@ -96,8 +96,8 @@ def is_restricted(query: q.Query, authorizer: Authorizer) -> bool:
 
 def is_common(query: q.Query, authorizer: Authorizer) -> bool:
     """Return whether all tokens that may see everything get the same answer as this one."""
-    lends_rights = isinstance(query, q.ServiceHealth) and query.prepared
-    return type(query) in _COMMON and not lends_rights and not is_restricted(query, authorizer)
+    lends_permissions = isinstance(query, q.ServiceHealth) and query.prepared
+    return type(query) in _COMMON and not lends_permissions and not is_restricted(query, authorizer)
 
 
 # --- catalog and health -----------------------------------------------------------------------------------------------
@@ -286,8 +286,8 @@ def _check_conditions(query: q.ListChecks, restricted: bool) -> tuple[list[str],
         if value:
             conditions.append(f"{column} = ?")
             values.append(value)
-    if len(query.ids) > _MOST_IDS:
-        raise Refused("invalid", f"checks can be asked for by up to {_MOST_IDS} ids at once")
+    if len(query.ids) > _MAX_IDS:
+        raise Refused("invalid", f"checks can be asked for by up to {_MAX_IDS} ids at once")
     if query.ids:
         conditions += [] if restricted else ["node IN (SELECT node FROM nodes)"]
         conditions.append(f"id IN ({', '.join('?' * len(query.ids))})")
@@ -388,7 +388,7 @@ def _list_locks(rows: Rows, query: q.ListLocks, authorizer: Authorizer, accessor
     clock = WallClock(rows)
     shown = tuple(lock_views.lock(rows, row, query.past, clock) for row in found)
     if query.keys and not following and (not query.name or authorizer.allows("key", query.name, "read")):
-        room = None if after is None else pages.MOST_LOCKS - len(found)
+        room = None if after is None else pages.MAX_LOCKS - len(found)
         keys, following = lock_views.locked_keys(rows, query, behind, room, authorizer)
         shown += tuple(keys)
     return q.Locks(lock_views.with_sessions(rows, shown, authorizer) if query.keys else shown, following)

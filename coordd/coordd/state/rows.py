@@ -60,7 +60,7 @@ class Rows(Tables):
         self.term: Term = 0
         self.now = 0
         """State time of the entry that is being applied."""
-        self.most_topics = limits.topics + limits.topics // 8
+        self.max_topics = limits.topics + limits.topics // 8
         """If there are more topic rows than this, the oldest are removed, down to `limits.topics`."""
         self.topic_floor: Index = 0
         self.acl_enabled: Index = 0
@@ -158,7 +158,7 @@ class Rows(Tables):
         self._touched.clear()
 
     @property
-    def portion(self) -> int:
+    def chunk(self) -> int:
         """How many rows one command may change if later commands can continue its work."""
         return self.limits.portion if self.feature_level >= 4 else self.limits.rows_for_one_command
 

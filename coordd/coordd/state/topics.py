@@ -40,7 +40,7 @@ Topic: TypeAlias = tuple[str, ...]
 
 KV = "kv"
 KV_PREFIX = "kv/"
-_MOST_PREFIXES = 1024
+_MAX_PREFIXES = 1024
 
 
 def fold(name: str) -> str:
@@ -87,7 +87,7 @@ class PrefixIndexes:
         if prefix not in self.known:
             self._lengths[len(prefix)] += 1
         self.known[prefix] = index
-        if len(self.known) > _MOST_PREFIXES:
+        if len(self.known) > _MAX_PREFIXES:
             oldest, _ = self.known.popitem(last=False)
             self._lengths[len(oldest)] -= 1
             if not self._lengths[len(oldest)]:

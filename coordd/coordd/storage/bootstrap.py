@@ -21,7 +21,7 @@ from coordd.types import Configuration, ServerId
 _FILE = "founding.json"
 
 
-class FoundingRecord(msgspec.Struct, frozen=True):
+class BootstrapRecord(msgspec.Struct, frozen=True):
     """What one server has promised and learned in the founding of its cluster."""
 
     promised: Ballot = NO_BALLOT
@@ -34,17 +34,17 @@ class FoundingRecord(msgspec.Struct, frozen=True):
 
 class _File(msgspec.Struct, frozen=True):
     server: ServerId
-    record: FoundingRecord
+    record: BootstrapRecord
     checksum: str
 
 
-def read_founding(folder: Path, server: ServerId) -> FoundingRecord:
+def read_bootstrap(directory: Path, server: ServerId) -> BootstrapRecord:
     """Return what this server has promised, or an empty record if the file is missing or belongs to
     another identity. Raises: DamagedError, StorageError."""
-    path = folder / _FILE
+    path = directory / _FILE
     with storing(path):
         if not exists(path):
-            return FoundingRecord()
+            return BootstrapRecord()
         content = path.read_bytes()
     try:
         file = msgspec.json.decode(content, type=_File)
@@ -52,14 +52,14 @@ def read_founding(folder: Path, server: ServerId) -> FoundingRecord:
             raise msgspec.ValidationError("its checksum is that of another content")
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise DamagedError(f"{path} is damaged ({error}): let this server start with an empty folder") from error
-    return file.record if file.server == server else FoundingRecord()
+    return file.record if file.server == server else BootstrapRecord()
 
 
-def write_founding(folder: Path, server: ServerId, record: FoundingRecord) -> None:
+def write_bootstrap(directory: Path, server: ServerId, record: BootstrapRecord) -> None:
     """Replace the file durably. Raises: DiskFullError, StorageError. The old file then stays."""
     file = _File(server, record, _checksum(server, record))
-    write_durably(folder / _FILE, msgspec.json.format(msgspec.json.encode(file)) + b"\n")
+    write_durably(directory / _FILE, msgspec.json.format(msgspec.json.encode(file)) + b"\n")
 
 
-def _checksum(server: ServerId, record: FoundingRecord) -> str:
+def _checksum(server: ServerId, record: BootstrapRecord) -> str:
     return f"{crc32c(msgspec.json.encode((server, record))):08x}"

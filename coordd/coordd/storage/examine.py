@@ -45,16 +45,16 @@ _TROUBLE_OF_THE_SYSTEM = (
 )
 
 
-def examine(folder: Path, used: bool, tail_bytes: int) -> tuple[Mark, Verdict] | None:
-    """Read the log in `folder` without changing it. Returns the mark that vouches for the log, and
+def examine(directory: Path, used: bool, tail_bytes: int) -> tuple[Mark, Verdict] | None:
+    """Read the log in `directory` without changing it. Returns the mark that vouches for the log, and
     the verdict on it, or None if there is no log yet. A folder with an identity (`used`) must have
     a log. `tail_bytes` limits how much of the log's end the verdict holds. Raises: DamagedError,
     StorageError."""
-    database = folder / DATABASE
-    mark = read_mark(folder / HIGH_WATER)
+    database = directory / DATABASE
+    mark = read_mark(directory / HIGH_WATER)
     with storing(database):
         size = database.stat().st_size if exists(database) else -1
-        stray = exists(folder / _ROLLBACK)
+        stray = exists(directory / _ROLLBACK)
     if size <= 0:
         if used or mark is not None or size == 0:
             promise = f", but high_water promises {mark.last} entries" if mark else ""
@@ -62,37 +62,37 @@ def examine(folder: Path, used: bool, tail_bytes: int) -> tuple[Mark, Verdict] |
         return None
     if stray:
         raise DamagedError(
-            f"{folder / _ROLLBACK} should not exist: another program wrote to raft.db; restore the folder"
+            f"{directory / _ROLLBACK} should not exist: another program wrote to raft.db; restore the folder"
         )
     if mark is None:
         if used:
             raise DamagedError(
-                f"{folder / HIGH_WATER} is missing or damaged: without it nothing tells whether {database} is complete;"
+                f"{directory / HIGH_WATER} is missing or damaged: without it nothing tells whether {database} is complete;"
                 f" {RESTORE}"
             )
         mark = Mark()
-    mark, verdict = _examine_database(folder, mark, tail_bytes)
+    mark, verdict = _examine_database(directory, mark, tail_bytes)
     if not used and (verdict.stored_last or verdict.stored_hard_state.term):
-        raise DamagedError(f"{folder / 'identity.json'} is missing, but {database} is in use: restore it")
+        raise DamagedError(f"{directory / 'identity.json'} is missing, but {database} is in use: restore it")
     return mark, verdict
 
 
-def _examine_database(folder: Path, mark: Mark, tail_bytes: int) -> tuple[Mark, Verdict]:
-    database = folder / DATABASE
+def _examine_database(directory: Path, mark: Mark, tail_bytes: int) -> tuple[Mark, Verdict]:
+    database = directory / DATABASE
     page_size = _check_header(database)
-    records = read_journal(folder / JOURNAL, mark)
-    wal = read_header(folder / WAL)
+    records = read_journal(directory / JOURNAL, mark)
+    wal = read_header(directory / WAL)
     if wal.header is WalHeader.VALID and wal.page_size != page_size:
-        raise DamagedError(f"{folder / WAL} is damaged (page size {wal.page_size}, the database has {page_size})")
+        raise DamagedError(f"{directory / WAL} is damaged (page size {wal.page_size}, the database has {page_size})")
     if wal.header is WalHeader.VALID:
-        mark, verdict = _judge_copy(folder, (DATABASE, WAL), mark, records, tail_bytes)
+        mark, verdict = _judge_copy(directory, (DATABASE, WAL), mark, records, tail_bytes)
     elif records.newest:  # the WAL is absent or damaged, so SQLite would ignore it
-        mark, verdict = _judge_copy(folder, (DATABASE,), mark, records, tail_bytes)
+        mark, verdict = _judge_copy(directory, (DATABASE,), mark, records, tail_bytes)
     else:
         mark, verdict = _judge_file(database, database, "mode=ro&immutable=1", mark, records, tail_bytes)
     if wal.header is WalHeader.DAMAGED and verdict.recovered.forgot:
         raise DamagedError(
-            f"{folder / WAL} is damaged (no valid header), and with it entries"
+            f"{directory / WAL} is damaged (no valid header), and with it entries"
             f" {verdict.recovered.tail.last + 1} to {mark.last} are lost:"
             f" {RESTORE}"
         )
@@ -112,37 +112,37 @@ def _check_header(database: Path) -> int:
 
 
 def _judge_copy(
-    folder: Path, names: tuple[str, ...], mark: Mark, records: Records, tail_bytes: int
+    directory: Path, names: tuple[str, ...], mark: Mark, records: Records, tail_bytes: int
 ) -> tuple[Mark, Verdict]:
-    with _folder_aside(folder) as aside:
+    with _directory_aside(directory) as aside:
         copy = Path(aside) / DATABASE
         for name in names:
             try:
-                shutil.copyfile(folder / name, copy.with_name(name))
+                shutil.copyfile(directory / name, copy.with_name(name))
             except OSError as error:
                 if error.errno == errno.EIO:
-                    raise of_system(error, folder / name) from error
-                raise _no_room(folder, names, of_system(error, copy)) from error
+                    raise of_system(error, directory / name) from error
+                raise _no_room(directory, names, of_system(error, copy)) from error
         try:
-            return _judge_file(copy, folder / DATABASE, "mode=rw", mark, records, tail_bytes)
+            return _judge_file(copy, directory / DATABASE, "mode=rw", mark, records, tail_bytes)
         except DiskFullError as error:
-            raise _no_room(folder, names, error) from error
+            raise _no_room(directory, names, error) from error
 
 
-def _no_room(folder: Path, names: tuple[str, ...], error: CoorddError) -> StorageError:
-    size = sum((folder / name).stat().st_size for name in names)
+def _no_room(directory: Path, names: tuple[str, ...], error: CoorddError) -> StorageError:
+    size = sum((directory / name).stat().st_size for name in names)
     kind = DiskFullError if isinstance(error, DiskFullError) else StorageError
     return kind(
-        f"{folder / DATABASE} needs a look after an unclean stop, for which {tempfile.gettempdir()} has no room or"
+        f"{directory / DATABASE} needs a look after an unclean stop, for which {tempfile.gettempdir()} has no room or"
         f" right: free {size} bytes there or set TMPDIR ({error})"
     )
 
 
-def _folder_aside(folder: Path) -> tempfile.TemporaryDirectory[str]:
+def _directory_aside(directory: Path) -> tempfile.TemporaryDirectory[str]:
     """Create a temporary folder for the copy. One that a killed start has left is deleted: it is as
     large as the log."""
-    with storing(folder):
-        found = folder.stat()
+    with storing(directory):
+        found = directory.stat()
     prefix = f"coordd-{found.st_dev}-{found.st_ino}-"
     for leftover in Path(tempfile.gettempdir()).glob(prefix + "*"):
         shutil.rmtree(leftover, ignore_errors=True)

@@ -12,47 +12,49 @@ from pathlib import Path
 
 from coordd.errors import InUseError, StorageError
 from coordd.processes.data_dir import SERVER, close_to_others
-from coordd.processes.file_access import exists, is_folder
+from coordd.processes.file_access import exists, is_directory
 from coordd.storage.failures import storing, sync_file
 
-FOLDER_MODE = 0o700
+DIRECTORY_MODE = 0o700
 FILE_MODE = 0o600
 _SYNC_FILE_RANGE_WRITE = 2
 _PIECE_BYTES = 1024 * 1024
 
 
-def prepare_folder(folder: Path) -> None:
+def prepare_directory(directory: Path) -> None:
     """Create the data folder, or close it to other users. Raises: StorageError."""
-    with storing(folder):
-        if not exists(folder):
-            folder.mkdir(mode=FOLDER_MODE, parents=True)
-            sync_folder(folder.parent)
-        if not is_folder(folder):
-            raise StorageError(f"{folder} is not a folder: name one in the configuration")
-        if who := close_to_others(folder, SERVER):
-            text = f"{folder} is open to {who}, and has other things in it or belongs to another user"
+    with storing(directory):
+        if not exists(directory):
+            directory.mkdir(mode=DIRECTORY_MODE, parents=True)
+            sync_directory(directory.parent)
+        if not is_directory(directory):
+            raise StorageError(f"{directory} is not a folder: name one in the configuration")
+        if who := close_to_others(directory, SERVER):
+            text = f"{directory} is open to {who}, and has other things in it or belongs to another user"
             raise StorageError(f"{text}: name a folder of its own")
-        if not os.access(folder, os.R_OK | os.W_OK | os.X_OK):
-            raise StorageError(f"{folder} is not accessible to user id {os.geteuid()}: change its owner or permissions")
+        if not os.access(directory, os.R_OK | os.W_OK | os.X_OK):
+            raise StorageError(
+                f"{directory} is not accessible to user id {os.geteuid()}: change its owner or permissions"
+            )
 
 
-def free_bytes(folder: Path) -> int:
+def free_bytes(directory: Path) -> int:
     """Return how many bytes this process may still write on the disk of a folder. A file system
     that does not report its size counts as endless: an attempt to write shows whether there is
     room. Raises: OSError."""
-    disk = os.statvfs(folder)
+    disk = os.statvfs(directory)
     if disk.f_blocks == 0:
         return sys.maxsize
     return (disk.f_bfree if os.geteuid() == 0 else disk.f_bavail) * disk.f_frsize
 
 
 @contextmanager
-def as_owner(folder: Path) -> Iterator[None]:
-    """Run a block as the owner of `folder` if this process runs as root. Operators repair a data
+def as_owner(directory: Path) -> Iterator[None]:
+    """Run a block as the owner of `directory` if this process runs as root. Operators repair a data
     folder as root. The server runs as another user, who could not open files that belong to
     root."""
-    with storing(folder):
-        owner = folder.stat()
+    with storing(directory):
+        owner = directory.stat()
     if os.geteuid() != 0 or owner.st_uid == 0:
         yield
         return
@@ -66,9 +68,9 @@ def as_owner(folder: Path) -> Iterator[None]:
         os.setegid(group)
 
 
-def sync_folder(folder: Path) -> None:
+def sync_directory(directory: Path) -> None:
     """Make it durable that files in this folder were created, renamed or deleted."""
-    sync_path(folder)
+    sync_path(directory)
 
 
 def sync_path(path: Path) -> None:
@@ -132,15 +134,15 @@ def write_durably(path: Path, content: bytes) -> None:
         finally:
             os.close(descriptor)
         aside.rename(path)
-    sync_folder(path.parent)
+    sync_directory(path.parent)
 
 
-class FolderLock:
-    """The lock of `folder`, taken by the constructor: an flock, which the kernel releases however
+class DirectoryLock:
+    """The lock of `directory`, taken by the constructor: an flock, which the kernel releases however
     the process ends. Raises: InUseError, StorageError."""
 
-    def __init__(self, folder: Path) -> None:
-        self._path = folder / "lock"
+    def __init__(self, directory: Path) -> None:
+        self._path = directory / "lock"
         self._created = not exists(self._path)
         with storing(self._path):
             self._descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, FILE_MODE)
@@ -151,7 +153,7 @@ class FolderLock:
                 if error.errno != errno.EWOULDBLOCK:
                     raise
                 raise InUseError(
-                    f"{folder} is in use by another process: stop that one, or name another folder"
+                    f"{directory} is in use by another process: stop that one, or name another folder"
                 ) from error
 
     def release(self) -> None:

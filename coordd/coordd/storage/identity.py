@@ -71,10 +71,10 @@ def new_identity(name: str) -> Identity:
     return Identity(name=name, incarnation=uuid.uuid4().hex)
 
 
-def read_identity(folder: Path, name: str) -> Identity | None:
-    """Return the identity in `folder`, or None if the folder was never used. Raises: StorageError
+def read_identity(directory: Path, name: str) -> Identity | None:
+    """Return the identity in `directory`, or None if the folder was never used. Raises: StorageError
     if the folder belongs to a server with another name, DamagedError if the file is damaged."""
-    path = folder / _FILE
+    path = directory / _FILE
     with storing(path):
         if not exists(path):
             return None
@@ -87,23 +87,23 @@ def read_identity(folder: Path, name: str) -> Identity | None:
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise DamagedError(f"{path} is damaged ({error}): {RESTORE}") from error
     if identity.name != name:
-        raise StorageError(f"{folder} belongs to server {identity.name}, not to {name}: use another data folder")
+        raise StorageError(f"{directory} belongs to server {identity.name}, not to {name}: use another data folder")
     return identity
 
 
-def write_identity(folder: Path, identity: Identity) -> None:
+def write_identity(directory: Path, identity: Identity) -> None:
     """Replace the file durably. Raises: DiskFullError, StorageError. The old file then stays."""
-    write_durably(folder / _FILE, msgspec.json.format(msgspec.json.encode(_seal(identity))) + b"\n")
+    write_durably(directory / _FILE, msgspec.json.format(msgspec.json.encode(_seal(identity))) + b"\n")
 
 
-def store_start(folder: Path, identity: Identity) -> None:
+def store_start(directory: Path, identity: Identity) -> None:
     """Store the number of this start. If the disk is full, the number may be left out, because the
     mark holds it too. The first start is different: a log that was used without an identity would
     always be refused. Raises: DiskFullError, StorageError."""
     try:
-        write_identity(folder, identity)
+        write_identity(directory, identity)
     except DiskFullError:
-        if not exists(folder / _FILE):
+        if not exists(directory / _FILE):
             raise
 
 

@@ -170,8 +170,8 @@ class JournaledLog:
 
     def _open_journal(self) -> None:
         """Open the journal, or create it. If the disk is nearly full, writes go into raft.db."""
-        path = self._store.folder / JOURNAL
-        disk = os.statvfs(self._store.folder)
+        path = self._store.directory / JOURNAL
+        disk = os.statvfs(self._store.directory)
         if exists(path) or disk.f_bavail * disk.f_frsize > _SCARCE * 2 * COPY_BYTES:
             journal = Journal(path)
             try:

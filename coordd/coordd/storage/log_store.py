@@ -34,7 +34,7 @@ from coordd.storage import vacuum
 from coordd.storage.checksum import Row, chain_of, rows_of
 from coordd.storage.examine import DATABASE, HIGH_WATER, WAL, examine
 from coordd.storage.failures import storing
-from coordd.storage.files import FolderLock, free_bytes, prepare_folder
+from coordd.storage.files import DirectoryLock, free_bytes, prepare_directory
 from coordd.storage.high_water import HighWater, Mark
 from coordd.storage.identity import (
     Identity,
@@ -68,11 +68,13 @@ _MIB = 1024 * 1024
 class LogStore:
     """An open log, created by `open`. `fdatasyncs` tells how often it has waited for the disk."""
 
-    def __init__(self, folder: Path, lock: FolderLock, identity: Identity, verdict: Verdict, wal_limit: int) -> None:
+    def __init__(
+        self, directory: Path, lock: DirectoryLock, identity: Identity, verdict: Verdict, wal_limit: int
+    ) -> None:
         """Take over files that were examined and prepared. Only `open` calls this."""
         self.identity = identity
-        self._folder = folder
-        self._path = folder / DATABASE
+        self._directory = directory
+        self._path = directory / DATABASE
         self._lock = lock
         self._recovered: Recovered | None = verdict.recovered
         self._base = verdict.recovered.base
@@ -83,7 +85,7 @@ class LogStore:
         self._stored_hard_state = verdict.stored_hard_state
         self._wal_limit = wal_limit
         self._unsaved_bytes = self._database_syncs = 0
-        self._high_water = HighWater(folder / HIGH_WATER)
+        self._high_water = HighWater(directory / HIGH_WATER)
         self._connection = open_database(self._path, wal_limit)
         try:
             self._stored_first = self._take_over(verdict)
@@ -97,7 +99,7 @@ class LogStore:
     @classmethod
     def open(
         cls,
-        folder: Path,
+        directory: Path,
         name: str,
         *,
         tail_bytes: int = _TAIL_BYTES,
@@ -109,12 +111,12 @@ class LogStore:
         exception. Raises: DamagedError, InUseError, StorageError, each naming the path. No file has
         changed then."""
         vacuum.require_version()
-        prepare_folder(folder)
-        lock = FolderLock(folder)
+        prepare_directory(directory)
+        lock = DirectoryLock(directory)
         try:
-            read_anew(folder)
-            identity = read_identity(folder, name)
-            found = look(folder, identity is not None, tail_bytes)
+            read_anew(directory)
+            identity = read_identity(directory, name)
+            found = look(directory, identity is not None, tail_bytes)
             if identity is not None and found is not None:
                 approve(identity, found[1].recovered)
         except BaseException:
@@ -122,20 +124,20 @@ class LogStore:
             raise
         try:
             if found is None:
-                create(folder)
-                found = examine(folder, False, tail_bytes)
+                create(directory)
+                found = examine(directory, False, tail_bytes)
             if found is None:
-                raise StorageError(f"{folder / DATABASE} vanished as soon as it was made")
+                raise StorageError(f"{directory / DATABASE} vanished as soon as it was made")
             mark, verdict = found
-            prepare(folder, verdict)
+            prepare(directory, verdict)
             identity = identity or new_identity(name)
             identity = msgspec.structs.replace(identity, boot=next_boot(max(identity.boot, mark.boot)))
-            return cls(folder, lock, identity, verdict, wal_limit)
+            return cls(directory, lock, identity, verdict, wal_limit)
         except DiskFullError as error:
             lock.release()
-            wal = folder / WAL
+            wal = directory / WAL
             needed = 1 + (wal.stat().st_size if exists(wal) else 0) // _MIB  # the WAL must fit into the database
-            text = f"no space left for {folder / DATABASE}: free {needed} MiB on its disk, or make that larger"
+            text = f"no space left for {directory / DATABASE}: free {needed} MiB on its disk, or make that larger"
             raise DiskFullError(text) from error
         except BaseException:
             lock.release()
@@ -150,8 +152,8 @@ class LogStore:
         return self._base
 
     @property
-    def folder(self) -> Path:
-        return self._folder
+    def directory(self) -> Path:
+        return self._directory
 
     @property
     def mark(self) -> Mark:
@@ -169,7 +171,7 @@ class LogStore:
         """Store which cluster this server belongs to. Raises: StorageError if it is another one."""
         joined = self.identity.joined(cluster_id)
         if joined != self.identity:
-            write_identity(self._folder, joined)
+            write_identity(self._directory, joined)
             self.identity = joined
 
     # --- Writing ------------------------------------------------------------------------------------------------------
@@ -357,7 +359,7 @@ class LogStore:
         than growing a new one. Raises: DiskFullError if raft.db has no room to grow. This is
         checked before, as an attempt would use up all free space and then fail."""
         with storing(self._path):
-            lacking = self._growth() - free_bytes(self._folder)
+            lacking = self._growth() - free_bytes(self._directory)
             if lacking > 0:
                 raise DiskFullError(f"no space left for {self._path}: free {lacking} bytes on its disk")
             busy, frames, moved = self._connection.execute(f"PRAGMA wal_checkpoint({mode})").fetchone()
@@ -392,7 +394,7 @@ class LogStore:
     def _take_over(self, verdict: Verdict) -> Index:
         """Bring the files into the state that the verdict describes. Returns the index of the first
         stored entry, which may lie below the base."""
-        records = read_journal(self._folder / JOURNAL, self._high_water.mark)
+        records = read_journal(self._directory / JOURNAL, self._high_water.mark)
         if records.newest:
             with suppress(DiskFullError):
                 self.checkpoint("TRUNCATE")  # the records may need the space of the WAL
@@ -409,7 +411,7 @@ class LogStore:
                 self._connection.execute("DELETE FROM entries WHERE idx > ?", (self.last,))
                 store_hard_state(self._connection, self._hard_state)
             self._stored_hard_state = self._hard_state
-        store_start(self._folder, self.identity)
+        store_start(self._directory, self.identity)
         if verdict.recovered.forgot:
             self._high_water.owe(verdict.recovered.promised_term)
         self._raise_mark()

@@ -15,7 +15,7 @@ from coordd.errors import DamagedError, DiskFullError, StorageError
 from coordd.processes.file_access import exists
 from coordd.storage.examine import DATABASE, HIGH_WATER, WAL, examine
 from coordd.storage.failures import storing
-from coordd.storage.files import FILE_MODE, drop_cached, sync_folder, sync_path
+from coordd.storage.files import FILE_MODE, drop_cached, sync_directory, sync_path
 from coordd.storage.high_water import HighWater, Mark, read_certain_mark
 from coordd.storage.journal import JOURNAL
 from coordd.storage.log_schema import SCHEMA, connect, store_base, store_hard_state
@@ -29,15 +29,15 @@ _MAX_KEPT_WALS = 3
 """How many damaged WALs are kept as evidence. The first ones tell most."""
 
 
-def read_anew(folder: Path) -> None:
+def read_anew(directory: Path) -> None:
     """Make sure that log and state are read from the disk, and not from the kernel's cache. After a
     failed write the cache may hold what the disk does not (rule 8). The server must find what it
     would find after a reboot. After a kill, or in a copied folder, much may never have been synced.
     Raises: StorageError."""
     for pattern in (HIGH_WATER, JOURNAL, DATABASE, WAL, "state-*.db", "state-*.db-wal"):
-        for path in folder.glob(pattern):
+        for path in directory.glob(pattern):
             drop_cached(path)
-    for path in folder.glob("state-*.db-shm"):
+    for path in directory.glob("state-*.db-shm"):
         _forget_index(path)
 
 
@@ -51,27 +51,27 @@ def _forget_index(path: Path) -> None:
             os.pwrite(file.fileno(), bytes(_INDEX_HEADERS), 0)
 
 
-def look(folder: Path, used: bool, tail_bytes: int) -> tuple[Mark, Verdict] | None:
+def look(directory: Path, used: bool, tail_bytes: int) -> tuple[Mark, Verdict] | None:
     """Call `examine`, and add to the error of a damaged log that `--refill` can help, if it can."""
     try:
-        return examine(folder, used, tail_bytes)
+        return examine(directory, used, tail_bytes)
     except DamagedError as error:
-        if not used or read_certain_mark(folder / HIGH_WATER) is None:
+        if not used or read_certain_mark(directory / HIGH_WATER) is None:
             raise
         advice = "if other servers of its cluster are whole, run coordd once with --refill, and they will refill it"
         raise DamagedError(f"{error}; {advice}") from error
 
 
-def create(folder: Path) -> None:
+def create(directory: Path) -> None:
     """Create an empty raft.db durably. The file gets its name only when it is complete."""
-    aside = folder / (DATABASE + ".new")
-    for leftover in folder.glob(DATABASE + ".new*"):
+    aside = directory / (DATABASE + ".new")
+    for leftover in directory.glob(DATABASE + ".new*"):
         leftover.unlink()
     with storing(aside):
         aside.touch(FILE_MODE)
         connection = connect(aside, "mode=rw")
         try:
-            _demand_wal(connection, aside)
+            _require_wal(connection, aside)
             connection.executescript(SCHEMA)
             store_hard_state(connection, HardState())
             store_base(connection, Base())
@@ -79,19 +79,19 @@ def create(folder: Path) -> None:
         finally:
             connection.close()
         sync_path(aside)
-        aside.rename(folder / DATABASE)
-    sync_folder(folder)
+        aside.rename(directory / DATABASE)
+    sync_directory(directory)
 
 
-def prepare(folder: Path, verdict: Verdict) -> None:
+def prepare(directory: Path, verdict: Verdict) -> None:
     """Keep a copy of a damaged WAL as evidence, and create the mark if there is none."""
-    wal = folder / WAL
+    wal = directory / WAL
     with storing(wal):
         if verdict.recovered.forgot and exists(wal) and wal.stat().st_size:
             _keep_evidence(wal)
-        if not exists(folder / HIGH_WATER):
-            HighWater.create(folder / HIGH_WATER, Mark())
-    sync_folder(folder)
+        if not exists(directory / HIGH_WATER):
+            HighWater.create(directory / HIGH_WATER, Mark())
+    sync_directory(directory)
 
 
 def open_database(path: Path, wal_limit: int) -> sqlite3.Connection:
@@ -101,7 +101,7 @@ def open_database(path: Path, wal_limit: int) -> sqlite3.Connection:
         connection = connect(path, "mode=rw")
         try:
             connection.execute("PRAGMA locking_mode=EXCLUSIVE")
-            _demand_wal(connection, path)
+            _require_wal(connection, path)
             for setting in (
                 "synchronous=FULL",
                 "fullfsync=1",
@@ -121,7 +121,7 @@ def open_database(path: Path, wal_limit: int) -> sqlite3.Connection:
     return connection
 
 
-def _demand_wal(connection: sqlite3.Connection, path: Path) -> None:
+def _require_wal(connection: sqlite3.Connection, path: Path) -> None:
     mode = connection.execute(f"PRAGMA journal_mode={_WANTED_MODE}").fetchone()[0]
     if mode != "wal":
         raise StorageError(f"{path} can't be used in WAL mode (SQLite answers {mode}): use a local file system")

@@ -33,40 +33,40 @@ _BLOCK_BYTES = 512
 """The unit of `st_blocks` on every file system."""
 
 
-def reserve_bytes(most: int, disk: int) -> int:
+def reserve_bytes(maximum: int, disk: int) -> int:
     """Return the size of the reserve on a disk of `disk` bytes."""
-    return min(most, disk // _SHARE)
+    return min(maximum, disk // _SHARE)
 
 
-def room_beside(folder: Path, most: int) -> int:
-    """Return how many bytes a large file may take in `folder`. May be called from any thread. Space
+def room_beside(directory: Path, maximum: int) -> int:
+    """Return how many bytes a large file may take in `directory`. May be called from any thread. Space
     that the reserve needs to be allocated again does not count as free, so the result may be
     negative. Raises: OSError."""
-    size, held, free = _measured(folder, most)
+    size, held, free = _measured(directory, maximum)
     return free - max(0, size - held)
 
 
-def _measured(folder: Path, most: int) -> tuple[int, int, int]:
+def _measured(directory: Path, maximum: int) -> tuple[int, int, int]:
     """Return the wanted size of the reserve, its present size, and the free space, in bytes."""
-    disk, file = os.statvfs(folder), folder / _NAME
+    disk, file = os.statvfs(directory), directory / _NAME
     held = file.stat().st_blocks * _BLOCK_BYTES if exists(file) else 0
-    return reserve_bytes(most, disk.f_blocks * disk.f_frsize), held, disk.f_bavail * disk.f_frsize
+    return reserve_bytes(maximum, disk.f_blocks * disk.f_frsize), held, disk.f_bavail * disk.f_frsize
 
 
 class Reserve:
     """The reserve of one data folder. While `whole` is true, new writes may begin: the reserve is
     complete, or none is wanted."""
 
-    def __init__(self, folder: Path, most: int) -> None:
+    def __init__(self, directory: Path, maximum: int) -> None:
         """Set the size in bytes, which is less on a small disk; 0 for no reserve."""
-        self._path = folder / _NAME
-        self._most = most
+        self._path = directory / _NAME
+        self._maximum = maximum
         self._not_before = 0.0
-        self.whole = most == 0
+        self.whole = maximum == 0
 
     def give_up(self) -> bool:
         """Delete the reserve because the disk is full. Returns False if there was none."""
-        self.whole = self._most == 0
+        self.whole = self._maximum == 0
         try:
             self._path.unlink()
         except OSError:
@@ -75,7 +75,7 @@ class Reserve:
 
     def renew(self, now: float) -> None:
         """Update `whole`, and try to allocate a missing reserve about once a second."""
-        if self.whole and self._most:
+        if self.whole and self._maximum:
             self.whole = self.has_free(self.size // 2)
         if self.whole or now < self._not_before:
             return
@@ -102,7 +102,7 @@ class Reserve:
     def size(self) -> int:
         """Return the size of the complete reserve in bytes, or 0 for none."""
         try:
-            return _measured(self._path.parent, self._most)[0]
+            return _measured(self._path.parent, self._maximum)[0]
         except OSError:
             return 0
 
@@ -110,7 +110,7 @@ class Reserve:
     def lacks(self) -> int:
         """Return how many more bytes must be free before the reserve can be complete again, or 0."""
         try:
-            size, held, free = _measured(self._path.parent, self._most)
+            size, held, free = _measured(self._path.parent, self._maximum)
         except OSError:
             return 0
         return max(0, 2 * size - held - free)

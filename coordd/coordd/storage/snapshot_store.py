@@ -30,10 +30,10 @@ import msgspec
 from coordd.errors import DamagedError, DiskFullError, StorageError, invariant
 from coordd.processes.file_access import exists
 from coordd.storage.failures import storing, sync_file
-from coordd.storage.files import FILE_MODE, start_writeback, sync_folder, sync_path
+from coordd.storage.files import FILE_MODE, start_writeback, sync_directory, sync_path
 from coordd.storage.reserve import room_beside
 from coordd.storage.throttle import Pace
-from coordd.storage.vacuum import prefer_portions
+from coordd.storage.vacuum import prefer_chunks
 from coordd.types import Base, Index, SnapshotMeta
 
 SOURCE_WAL_LIMIT_BYTES = 256 * 1024 * 1024
@@ -80,14 +80,14 @@ class SnapshotStore:
 
     def __init__(
         self,
-        folder: Path,
+        directory: Path,
         pace: Pace | None = None,
         new_id: Callable[[], str] = lambda: uuid.uuid4().hex,
         reserve: int = 0,
     ) -> None:
         """`new_id` returns 32 hexadecimal digits, never the same ones twice. `reserve` is the size
         of the `Reserve` in this folder, in bytes."""
-        self.folder = folder
+        self.directory = directory
         self.pace = pace or Pace()
         self._new_id = new_id
         self._reserve = reserve
@@ -95,7 +95,7 @@ class SnapshotStore:
         """Descriptor of the state file that `sync_state` syncs."""
 
     def path(self, name: str) -> Path:
-        return self.folder / name
+        return self.directory / name
 
     def new_name(self, index: Index) -> str:
         """Return a name for a state file that was never used before."""
@@ -107,7 +107,7 @@ class SnapshotStore:
         stopped, or if the WAL of `source` grew by more than `wal_limit`. No file is left behind
         then."""
         target = self.path(f"snapshot-{self._new_id()}.db")
-        self._demand_room(_content_bytes(self.path(source)), target)
+        self._require_room(_content_bytes(self.path(source)), target)
         try:
             with storing(target):
                 target.touch(FILE_MODE)
@@ -142,10 +142,10 @@ class SnapshotStore:
 
     def room(self) -> int:
         """Return how many bytes a snapshot may take."""
-        with storing(self.folder):
-            return room_beside(self.folder, self._reserve)
+        with storing(self.directory):
+            return room_beside(self.directory, self._reserve)
 
-    def _demand_room(self, size: int, path: Path) -> None:
+    def _require_room(self, size: int, path: Path) -> None:
         """Raise DiskFullError if a file of this size does not fit. An attempt would take the space
         that the log needs, fail, and begin again."""
         lacking = size - self.room()
@@ -181,7 +181,7 @@ class SnapshotStore:
             descriptor = file.fileno()
             connection.set_progress_handler(given_up, _STEPS_BETWEEN_LOOKS)
             try:
-                prefer_portions(connection)
+                prefer_chunks(connection)
                 connection.execute("VACUUM INTO ?", (str(target),))
             except sqlite3.DatabaseError as error:
                 if failed is not None:
@@ -196,7 +196,7 @@ class SnapshotStore:
 
     def _finished(self, target: Path) -> SnapshotFile:
         sync_path(target)
-        sync_folder(self.folder)
+        sync_directory(self.directory)
         with (
             storing(target),
             closing(sqlite3.connect(f"{target.absolute().as_uri()}?mode=ro&immutable=1", uri=True)) as connection,
@@ -215,7 +215,7 @@ class SnapshotStore:
         self.remove_parts(but=part)
         incoming = IncomingSnapshot(part, snapshot, self.path(self.new_name(snapshot.index)), self.pace)
         try:
-            self._demand_room(snapshot.size - incoming.offset, part)
+            self._require_room(snapshot.size - incoming.offset, part)
         except DiskFullError:
             incoming.discard()
             raise
@@ -223,8 +223,8 @@ class SnapshotStore:
 
     def remove_parts(self, but: Path | None = None) -> None:
         """Delete all partly received snapshots except `but`."""
-        with storing(self.folder):
-            for part in self.folder.glob("incoming-*.part"):
+        with storing(self.directory):
+            for part in self.directory.glob("incoming-*.part"):
                 if part != but:
                     part.unlink(missing_ok=True)
 
@@ -250,7 +250,7 @@ class SnapshotStore:
                 path = self.path(name + suffix)
                 if exists(path):
                     path.rename(self.path(EVIDENCE + suffix))
-        sync_folder(self.folder)
+        sync_directory(self.directory)
 
     def drop_evidence(self) -> bool:
         """Delete what `set_aside` has kept. Returns False if there was nothing."""
@@ -268,13 +268,15 @@ class SnapshotStore:
         """Delete all state files and snapshots that are not in `names`, durably. Returns the names
         of the deleted files. Never call it while a snapshot is built. A partly received snapshot
         stays, since its transfer may go on."""
-        with storing(self.folder):
-            found = {(path.name, match[1]) for path in self.folder.iterdir() if (match := _OURS.fullmatch(path.name))}
+        with storing(self.directory):
+            found = {
+                (path.name, match[1]) for path in self.directory.iterdir() if (match := _OURS.fullmatch(path.name))
+            }
             removed = sorted(name for name, owner in found if owner not in names)
             for name in removed:
                 self.path(name).unlink(missing_ok=True)
         if removed:
-            sync_folder(self.folder)
+            sync_directory(self.directory)
         return removed
 
 
@@ -328,7 +330,7 @@ class IncomingSnapshot:
         with storing(self._part):
             self._part.rename(self._target)
         sync_path(self._target)
-        sync_folder(self._target.parent)
+        sync_directory(self._target.parent)
         return self._target.name
 
     def close(self) -> None:

@@ -70,13 +70,13 @@ _BURST_SECONDS = 0.05
 """For how long an unused part of the rate is kept."""
 
 
-class Quota:
-    """Allows `bytes_per_second` on average, and always a piece of `least` bytes at a time."""
+class Budget:
+    """Allows `bytes_per_second` on average, and always a piece of `minimum` bytes at a time."""
 
-    def __init__(self, bytes_per_second: float, least: int) -> None:
+    def __init__(self, bytes_per_second: float, minimum: int) -> None:
         self._rate = bytes_per_second
-        self._most = max(least, bytes_per_second * _BURST_SECONDS)
-        self._left = self._most
+        self._maximum = max(minimum, bytes_per_second * _BURST_SECONDS)
+        self._left = self._maximum
         self._at = 0.0
 
     def spent(self, size: int) -> None:
@@ -85,6 +85,6 @@ class Quota:
 
     def pause(self, now: float) -> float:
         """Return the seconds until something may be sent again, or 0. `now` is monotonic."""
-        self._left = min(self._most, self._left + max(0.0, now - self._at) * self._rate)
+        self._left = min(self._maximum, self._left + max(0.0, now - self._at) * self._rate)
         self._at = max(self._at, now)
         return max(0.0, -self._left / self._rate)

@@ -17,15 +17,15 @@ from coordd.storage.failures import storing
 
 _OLDEST_SQLITE = (3, 37, 0)
 """The first version with STRICT tables."""
-_MOST_IN_MEMORY = 64 * 1024 * 1024
+_MAX_IN_MEMORY = 64 * 1024 * 1024
 
 _READERS_SECONDS = 0.5
 """How long `shrink` waits for readers to finish."""
 _INCREMENTAL = 2
 """The answer of `PRAGMA auto_vacuum` if a file can be shortened in portions."""
-_LEAST_PORTION, _MOST_PORTION = 128 * 1024, 64 * 1024 * 1024
+_MIN_CHUNK, _MAX_CHUNK = 128 * 1024, 64 * 1024 * 1024
 """Limits of the bytes by which a file is shortened at once."""
-_COST_OF_A_PORTION = 4
+_COST_OF_A_CHUNK = 4
 """Shortening a file may write this many times the size of the portion: the pages that move, and
 those that point to them."""
 _SCARCE = 4
@@ -61,14 +61,14 @@ def shrink(path: Path) -> bool:
         return give_back(connection, path, checkpoint)
 
 
-def drop_end(path: Path, least: int) -> int:
+def drop_end(path: Path, minimum: int) -> int:
     """Drop unused pages at the end of a database, so that its file need not grow to hold them. This
     is for a disk on which the write-ahead log can't be moved into the file. Nobody may write
     meanwhile.
 
     Pages in use are moved forward, and written to the log for that. So nothing is gained if the end
     is in use, and the next attempt is only worth it once half of the rest was deleted. Nothing is
-    done if less than `least` bytes are unused. Returns the `least` for the next call, or 0 if
+    done if less than `minimum` bytes are unused. Returns the `minimum` for the next call, or 0 if
     something was gained. Raises: DiskFullError, StorageError.
     """
     wal = Path(f"{path}-wal")
@@ -78,10 +78,10 @@ def drop_end(path: Path, least: int) -> int:
         connection.execute("PRAGMA cache_spill = OFF").close()  # otherwise dropped pages are written too
         used, unused = _sizes(connection)
         # If all unused pages go at once, at most those in use are written. That fits where little is left of the disk.
-        free = _MOST_PORTION * _COST_OF_A_PORTION if used < unused else 0
-        room = free or _free(path.parent) > _LEAST_PORTION * _COST_OF_A_PORTION
-        if unused < max(least, _LEAST_PORTION) or not room or not _is_in_portions(connection):
-            return max(least, _LEAST_PORTION)
+        free = _MAX_CHUNK * _COST_OF_A_CHUNK if used < unused else 0
+        room = free or _free(path.parent) > _MIN_CHUNK * _COST_OF_A_CHUNK
+        if unused < max(minimum, _MIN_CHUNK) or not room or not _is_in_chunks(connection):
+            return max(minimum, _MIN_CHUNK)
         written = wal.stat().st_size
         run(connection, free)
         gained = used + unused - sum(_sizes(connection)) - (wal.stat().st_size - written)
@@ -98,50 +98,50 @@ def give_back(connection: sqlite3.Connection, path: Path, checkpoint: Callable[[
         run(connection, _free(path.parent))
     checkpoint("TRUNCATE")  # otherwise the WAL would occupy the rest of the disk
     with storing(path):
-        return _is_in_portions(connection) and is_due(connection, path.parent)
+        return _is_in_chunks(connection) and is_due(connection, path.parent)
 
 
-def is_due(connection: sqlite3.Connection, folder: Path) -> bool:
+def is_due(connection: sqlite3.Connection, directory: Path) -> bool:
     """Return whether the disk needs the unused space of the database, and still has room for the
     work. A full VACUUM needs room for up to two copies of all that is in use: one in the
     write-ahead log, and a temporary one. Raises: what SQLite and the file system raise."""
     used, unused = _sizes(connection)
-    free = _free(folder)
-    copies = 1 if used <= _MOST_IN_MEMORY else 2
-    needed = _LEAST_PORTION * _COST_OF_A_PORTION if _is_in_portions(connection) else copies * used
+    free = _free(directory)
+    copies = 1 if used <= _MAX_IN_MEMORY else 2
+    needed = _MIN_CHUNK * _COST_OF_A_CHUNK if _is_in_chunks(connection) else copies * used
     return needed < free < _SCARCE * unused
 
 
 def run(connection: sqlite3.Connection, free: int = 0) -> None:
     """Shorten the file. The free space of the disk (`free`) limits the size of a portion."""
-    if _is_in_portions(connection):
-        size = max(_LEAST_PORTION, min(_MOST_PORTION, free // _COST_OF_A_PORTION))
+    if _is_in_chunks(connection):
+        size = max(_MIN_CHUNK, min(_MAX_CHUNK, free // _COST_OF_A_CHUNK))
         (page_bytes,) = connection.execute("PRAGMA page_size").fetchone()
         # Each freed page is a result row without columns. `execute` would fetch only the first one, and free one page.
         connection.executescript(f"PRAGMA incremental_vacuum({size // page_bytes})")
         return
-    in_memory = _sizes(connection)[0] <= _MOST_IN_MEMORY  # a large temporary copy becomes a file
+    in_memory = _sizes(connection)[0] <= _MAX_IN_MEMORY  # a large temporary copy becomes a file
     connection.execute(f"PRAGMA temp_store = {'MEMORY' if in_memory else 'FILE'}")
-    prefer_portions(connection)
+    prefer_chunks(connection)
     try:
         connection.execute("VACUUM")
     finally:
         connection.execute("PRAGMA temp_store = MEMORY")
 
 
-def prefer_portions(connection: sqlite3.Connection) -> None:
+def prefer_chunks(connection: sqlite3.Connection) -> None:
     """Let the copy that a VACUUM makes be one that can be shortened in portions."""
-    if not _is_in_portions(connection):
+    if not _is_in_chunks(connection):
         connection.execute("PRAGMA auto_vacuum = INCREMENTAL")  # on a file in portions this would write
 
 
-def _is_in_portions(connection: sqlite3.Connection) -> bool:
+def _is_in_chunks(connection: sqlite3.Connection) -> bool:
     """Return whether the file can be shortened in portions, unlike those of an earlier version."""
     return bool(connection.execute("PRAGMA auto_vacuum").fetchone()[0] == _INCREMENTAL)
 
 
-def _free(folder: Path) -> int:
-    disk = os.statvfs(folder)
+def _free(directory: Path) -> int:
+    disk = os.statvfs(directory)
     return disk.f_bavail * disk.f_frsize
 
 

@@ -36,12 +36,12 @@ class Server(LocalServer):
     """A server of a `Cluster`."""
 
     def __init__(self, cluster: "Cluster", name: str, ports: tuple[int, int]) -> None:
-        super().__init__(cluster.folder / name, name, ports)
+        super().__init__(cluster.directory / name, name, ports)
         self.links: list[Link] = []
         """All links to and from this server."""
         self._cluster = cluster
 
-    def cut(self) -> None:
+    def partition(self) -> None:
         """Disconnect the server from the network. Nothing gets through in either direction, and
         connections stay open. Only the servers of groups still reach each other."""
         self._cluster.links.cut(self.links, cut=True)
@@ -67,7 +67,7 @@ class Cluster:
     def __init__(
         self, servers: int = 1, *, ports: range = TEST_PORTS, settings: Mapping[str, Any] = MappingProxyType({})
     ) -> None:
-        self.folder = Path(tempfile.mkdtemp(prefix="coordd-test-"))
+        self.directory = Path(tempfile.mkdtemp(prefix="coordd-test-"))
         self.links = Links()
         self._ports = ports
         self._held = contextlib.ExitStack()
@@ -99,7 +99,7 @@ class Cluster:
                 server.kill()
         self.links.close()
         self._held.close()
-        shutil.rmtree(self.folder, ignore_errors=True)
+        shutil.rmtree(self.directory, ignore_errors=True)
 
     @property
     def addresses(self) -> list[str]:
@@ -110,7 +110,7 @@ class Cluster:
     def environment(self) -> dict[str, str]:
         """The environment of this process with COORD_SERVERS added. Use it for `coordctl`, and for
         programs that call `from_environment()`."""
-        return clean_environment(self.folder, COORD_SERVERS=",".join(self.addresses))
+        return clean_environment(self.directory, COORD_SERVERS=",".join(self.addresses))
 
     def client(self, *, token: str = "", timeout: float = 10.0) -> Client:
         return Client(self.addresses, token=token, timeout=timeout)
@@ -126,7 +126,7 @@ class Cluster:
         configuration file. Raises: ProcessError if it does not start."""
         with contextlib.ExitStack() as held:  # until it starts: the agent itself answers DNS at the port's UDP side
             ports = hold_port(held, self._ports), hold_port(held, self._ports)
-        agent = LocalAgent(self.folder / f"agent-{name}", name, ports)
+        agent = LocalAgent(self.directory / f"agent-{name}", name, ports)
         agent.configure(self.servers, settings)
         agent.start()
         try:

@@ -27,21 +27,21 @@ class LocalProgram:
     command: ClassVar[str]
     role: ClassVar[str]
 
-    def __init__(self, folder: Path, name: str, host: str = LOOPBACK, *, shared: bool = False) -> None:
+    def __init__(self, directory: Path, name: str, host: str = LOOPBACK, *, shared: bool = False) -> None:
         """`host` is the address on which it listens, an IPv6 address in brackets. `shared`: the
         folder has files of another program, too."""
         self.name = name
-        self.folder = folder
+        self.directory = directory
         self.host = host
-        self.config = folder / f"{self.role}.toml"
-        self.data = folder / (self.role if shared else "data")
-        self.log_file = folder / (f"{self.role}.log" if shared else "log")
+        self.config = directory / f"{self.role}.toml"
+        self.data = directory / (self.role if shared else "data")
+        self.log_file = directory / (f"{self.role}.log" if shared else "log")
         self._told_as = self.role if shared else name
         """How errors call it."""
         self.wrapper: list[str] = []
         """Words before its command line, such as `ip netns exec site1`."""
         self._daemon: Daemon | None = None
-        folder.mkdir(parents=True, exist_ok=True)
+        directory.mkdir(parents=True, exist_ok=True)
 
     @property
     def started(self) -> bool:
@@ -79,7 +79,7 @@ class LocalProgram:
         `guarded` it ends with this process, however that ends."""
         if not self.running:
             command = [*self.wrapper, *daemon_command(self.command, self.config)]
-            environment = clean_environment(self.folder)
+            environment = clean_environment(self.directory)
             self._daemon = Daemon.start(self._told_as, command, self.log_file, environment, guarded=guarded)
 
     def wait_ready(self, timeout: float = READY_SECONDS) -> None:
@@ -113,16 +113,16 @@ class LocalServer(LocalProgram):
     command, role = "coordd", "server"
 
     def __init__(
-        self, folder: Path, name: str, ports: tuple[int, int], host: str = LOOPBACK, *, shared: bool = False
+        self, directory: Path, name: str, ports: tuple[int, int], host: str = LOOPBACK, *, shared: bool = False
     ) -> None:
-        super().__init__(folder, name, host, shared=shared)
+        super().__init__(directory, name, host, shared=shared)
         self.ports = ports
         """The ports for other servers and for clients."""
         self.raft_address = f"{host}:{ports[0]}"
         """The address for other servers."""
         self.client_address = f"{host}:{ports[1]}"
         """The address for clients."""
-        self.key_file = folder / ("server.key" if shared else "key")
+        self.key_file = directory / ("server.key" if shared else "key")
         if not exists(self.key_file):
             write_key_file(self.key_file, generate())
         self.keys = load_key_file(self.key_file)
@@ -162,10 +162,10 @@ class LocalAgent(LocalProgram):
     command, role = "coordd-agent", "agent"
 
     def __init__(
-        self, folder: Path, name: str, ports: tuple[int, int], host: str = LOOPBACK, *, shared: bool = False
+        self, directory: Path, name: str, ports: tuple[int, int], host: str = LOOPBACK, *, shared: bool = False
     ) -> None:
-        super().__init__(folder, name, host, shared=shared)
-        self.socket = folder / "agent.sock"
+        super().__init__(directory, name, host, shared=shared)
+        self.socket = directory / "agent.sock"
         """The path for `Client` and `AsyncClient`, as `agent`."""
         self.dns_port, self.http_port = ports
 

@@ -72,7 +72,7 @@ all of them would give up and begin anew."""
 _FIRST_PART = zmq.NOBLOCK | zmq.SNDMORE
 _LARGE_BYTES = 16 * 1024
 """Only frames from this size on are counted by their bytes."""
-_MOST_UNREAD_BYTES = 16 * 1024 * 1024
+_MAX_UNREAD_BYTES = 16 * 1024 * 1024
 
 
 class ClientSocket:
@@ -203,23 +203,23 @@ class _Unread:
         zmq.Frame(b"first", track=True, copy=False)  # starts a thread of pyzmq now, while there are file descriptors
         self._frames: dict[bytes, deque[tuple[zmq.MessageTracker, int]]] = {}
         self._refused: set[bytes] = set()
-        self._most_known = 64
+        self._max_known = 64
 
     def has_room(self, connection: bytes) -> bool:
-        if self._bytes(connection) < _MOST_UNREAD_BYTES:
+        if self._bytes(connection) < _MAX_UNREAD_BYTES:
             return True
         self._refused.add(connection)
         return False
 
     def sent(self, connection: bytes, frame: zmq.Frame) -> None:
         self._frames.setdefault(connection, deque()).append((frame.tracker, len(frame)))
-        if len(self._frames) > self._most_known:  # forget connections that have taken everything
+        if len(self._frames) > self._max_known:  # forget connections that have taken everything
             for known in list(self._frames):
                 self._bytes(known)
-            self._most_known = 64 + 2 * len(self._frames)
+            self._max_known = 64 + 2 * len(self._frames)
 
     def relieved(self) -> list[bytes]:
-        relieved = [each for each in self._refused if self._bytes(each) < _MOST_UNREAD_BYTES // 2]
+        relieved = [each for each in self._refused if self._bytes(each) < _MAX_UNREAD_BYTES // 2]
         self._refused.difference_update(relieved)
         return relieved
 

@@ -16,7 +16,7 @@ import struct
 
 _LENGTH = struct.Struct(">I")
 _READ_BYTES = 1024 * 1024
-MOST_UNSENT_BYTES = 32 * 1024 * 1024
+MAX_UNSENT_BYTES = 32 * 1024 * 1024
 """How much may wait for the other side. The largest message has 8 MiB."""
 
 
@@ -41,7 +41,7 @@ class Pipe:
 
     def send(self, frame: bytes) -> bool:
         """Send a message. Returns False if it was dropped."""
-        if self.ended or len(self._out) + len(frame) > MOST_UNSENT_BYTES:
+        if self.ended or len(self._out) + len(frame) > MAX_UNSENT_BYTES:
             return False
         self._out += _LENGTH.pack(len(frame))
         self._out += frame

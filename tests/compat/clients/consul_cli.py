@@ -41,16 +41,16 @@ class _Consul:
 
 def run() -> bool:
     program = debian_program("consul", RELEASE)
-    with Dev(token=TOKEN, environment=suite_environment()) as dev, tempfile.TemporaryDirectory() as folder:
+    with Dev(token=TOKEN, environment=suite_environment()) as dev, tempfile.TemporaryDirectory() as directory:
         consul = _Consul(program, dev.http_port)
         assert "alive" in consul("members")
         _keys(consul)
-        _services(consul, Path(folder))
+        _services(consul, Path(directory))
         _access_control(consul)
         _locks(consul)
-        consul("snapshot", "save", f"{folder}/saved")
+        consul("snapshot", "save", f"{directory}/saved")
         consul("kv", "put", "late", "1")
-        consul("snapshot", "restore", f"{folder}/saved")
+        consul("snapshot", "restore", f"{directory}/saved")
         consul("kv", "get", "late", fails=True)
     return True
 
@@ -66,9 +66,9 @@ def _keys(consul: _Consul) -> None:
     assert json.loads(consul("watch", "-type=key", "-key=app/limit"))["Flags"] == 7
 
 
-def _services(consul: _Consul, folder: Path) -> None:
+def _services(consul: _Consul, directory: Path) -> None:
     """A watch runs its command at once, and after each change."""
-    file, seen = folder / "redis.json", folder / "seen"
+    file, seen = directory / "redis.json", directory / "seen"
     file.write_text(json.dumps({"service": SERVICE}))
     consul("services", "register", str(file))
     handler = f"cat >> {seen}; test $(wc -l < {seen}) -lt 2 || kill $PPID"

@@ -36,7 +36,7 @@ from tests.support.ports import own_ports
 __all__ = ["run"]
 
 ROOT = Path(__file__).parents[3]
-FOLDER = ROOT / "configs" / "containers"
+DIRECTORY = ROOT / "configs" / "containers"
 SERVERS = ("s1", "s2", "s3")
 HEALTH_PORT = 8313
 ROUNDS = 6
@@ -54,11 +54,11 @@ def built_image() -> str:
     """Return the name of an image of this checkout."""
     if given := os.environ.get("COORDD_IMAGE"):
         return given
-    containerfile = FOLDER / "Containerfile"
+    containerfile = DIRECTORY / "Containerfile"
     (base,) = set(re.findall(r"^FROM (\S+)", containerfile.read_text(), re.MULTILINE))
     if subprocess.run(["podman", "image", "exists", base], check=False).returncode:
-        with tempfile.TemporaryDirectory() as folder:
-            archive = Path(folder) / "base.tar"
+        with tempfile.TemporaryDirectory() as directory:
+            archive = Path(directory) / "base.tar"
             packages = "--include=python3,python3-venv"
             subprocess.run(["mmdebstrap", "--variant=minbase", packages, "bookworm", archive], check=True)
             podman("import", str(archive), base)
@@ -79,7 +79,7 @@ class Containers:
         """Ids that servers have told in their logs."""
 
     def compose(self, *words: str) -> None:
-        command = ["podman-compose", "-p", self._project, "-f", str(FOLDER / "compose.yaml"), *words]
+        command = ["podman-compose", "-p", self._project, "-f", str(DIRECTORY / "compose.yaml"), *words]
         done = subprocess.run(
             command, env=self._environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
         )
@@ -225,7 +225,7 @@ class Load:
         before = self.count
         wait_for(lambda: self.count > before, "a write", PATIENCE_S)
 
-    def demand_whole(self) -> None:
+    def require_whole(self) -> None:
         lost = [text for writer in self.writers for text in writer.lost]
         if lost:
             raise AssertionError("; ".join(lost))
@@ -279,7 +279,7 @@ def run(rounds: int = ROUNDS) -> bool:
         for writer in load.writers:
             writer.ends.set()
             writer.join()
-        load.demand_whole()
+        load.require_whole()
         for service in SERVERS:
             containers.read_log(service)
         if len(containers.clusters) != 1:
@@ -324,7 +324,7 @@ def _await_ready(containers: Containers, load: Load, *services: str) -> None:
     for service in services:
         wait_for(partial(containers.is_ready, service), f"{service} to be ready", PATIENCE_S)
     load.await_write()
-    load.demand_whole()
+    load.require_whole()
 
 
 if __name__ == "__main__":

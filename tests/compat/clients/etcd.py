@@ -77,12 +77,12 @@ def _served() -> Iterator[tuple[int, Dev]]:
 def run_etcdctl() -> bool:
     program = debian_program("etcdctl", package="etcd-client")
     with _served() as (port, dev):
-        wrong = [words for words, part in COMMANDS if not _prints(program, port, words, part, dev.folder)]
+        wrong = [words for words, part in COMMANDS if not _prints(program, port, words, part, dev.directory)]
     return not wrong
 
 
-def _prints(program: os.PathLike[str], port: int, words: str, part: str, folder: str) -> bool:
-    command = [program, "--endpoints", f"127.0.0.1:{port}", *words.format(folder=folder).split()]
+def _prints(program: os.PathLike[str], port: int, words: str, part: str, directory: str) -> bool:
+    command = [program, "--endpoints", f"127.0.0.1:{port}", *words.format(folder=directory).split()]
     told = {**os.environ, "ETCDCTL_API": "3"}
     done = subprocess.run(
         command, env=told, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=PATIENCE, check=False
@@ -97,17 +97,17 @@ def run_etcd3() -> bool:
     python = environment(
         "etcd3", f"etcd3=={ETCD3}", "protobuf<3.21", "pytest", "pytest-timeout", "hypothesis", "mock", "setuptools<81"
     )
-    folder = source(python, "etcd3", ETCD3)
+    directory = source(python, "etcd3", ETCD3)
     left_out = " and ".join(f"not {name}" for name in KNOWN["etcd3"].split())
     path = f"{debian_program('etcdctl', package='etcd-client').parent}:{os.environ['PATH']}"
     with _served() as (port, _):
         settings = {"PYTHON_ETCD_HTTP_URL": f"http://127.0.0.1:{port}", "TEST_ETCD_VERSION": "v3.4.0", "PATH": path}
-        return run_pytest(python, folder, ["-c", "/dev/null", "--rootdir", ".", "tests", "-k", left_out], **settings)
+        return run_pytest(python, directory, ["-c", "/dev/null", "--rootdir", ".", "tests", "-k", left_out], **settings)
 
 
 def run_etcd3gw() -> bool:
     python = environment("etcd3gw", f"etcd3gw=={ETCD3GW}", "pytest", "pytest-timeout", "testtools", "oslotest")
-    folder = source(python, "etcd3gw", ETCD3GW)
+    directory = source(python, "etcd3gw", ETCD3GW)
     with _served() as (port, _):
         settings = {"TOOZ_TEST_HTTP_URL": f"http://127.0.0.1:{port}", "TOOZ_TEST_ETCD_PORT": str(port)}
-        return run_pytest(python, folder, ["-c", "/dev/null", "--rootdir", ".", "etcd3gw/tests"], **settings)
+        return run_pytest(python, directory, ["-c", "/dev/null", "--rootdir", ".", "etcd3gw/tests"], **settings)

@@ -21,7 +21,7 @@ from pathlib import Path
 
 from coordd.testing import Cluster
 from tests.compat.clients.containers import ROOT, built_image, podman
-from tests.compat.clients.packages import FOLDER, LeftOutError
+from tests.compat.clients.packages import DIRECTORY, LeftOutError
 from tests.e2e.agents import AgentProcess, coordctl
 from tests.e2e.cluster import wait_for
 from tests.support.ports import own_ports
@@ -42,7 +42,7 @@ NEEDS = (
     "podman",
     "runc",
 )
-PROGRAMS = FOLDER / "kubernetes" / "bin"
+PROGRAMS = DIRECTORY / "kubernetes" / "bin"
 MANIFEST, SERVERS = ROOT / "configs" / "containers" / "kubernetes.yaml", 3
 IMAGE, NEXT_IMAGE, PAUSE = "localhost/coordd-tests:1", "localhost/coordd-tests:next", "localhost/coordd-pause:1"
 GROUP = "coordd-tests"
@@ -139,18 +139,18 @@ NODE_JOINS = (
 class Node:
     """All parts of Kubernetes, on one node."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
         self.environment = {
             **os.environ,
-            "KUBECONFIG": f"{folder}/admin.conf",
+            "KUBECONFIG": f"{directory}/admin.conf",
             "PATH": f"{PROGRAMS}:{os.environ['PATH']}",
         }
 
     def begin(self, command: str, *more: str) -> None:
         words = [*command.split(), *more]
-        with (self.folder / f"{words[0]}.log").open("wb") as log:
-            subprocess.Popen(words, env=self.environment, cwd=self.folder, stdout=log, stderr=log)
+        with (self.directory / f"{words[0]}.log").open("wb") as log:
+            subprocess.Popen(words, env=self.environment, cwd=self.directory, stdout=log, stderr=log)
 
     def shell(self, script: str, *, check: bool = True) -> str:
         """Type these lines."""
@@ -168,32 +168,32 @@ class Node:
     def start(self, storage: list[str]) -> None:
         for name, text in {
             "admin.conf": USER,
-            "containerd.toml": CONTAINERD % (PAUSE, self.folder / "cni"),
+            "containerd.toml": CONTAINERD % (PAUSE, self.directory / "cni"),
             "cni/10.conflist": NETWORK,
-            "kubelet.yaml": KUBELET % (GROUP, self.folder / "resolv.conf"),
+            "kubelet.yaml": KUBELET % (GROUP, self.directory / "resolv.conf"),
             "resolv.conf": "nameserver 10.199.0.1\n",
             "Corefile": NAMES,
             "coordd.yaml": MANIFEST.read_text().replace("image: coordd\n", f"image: {IMAGE}\n"),
             "tokens": 'admintoken,admin,1,"system:masters"\n',
         }.items():
-            (self.folder / name).parent.mkdir(exist_ok=True)
-            (self.folder / name).write_text(text)
+            (self.directory / name).parent.mkdir(exist_ok=True)
+            (self.directory / name).write_text(text)
         self.shell(
             "ip link set lo up; ip link add br0 type bridge; ip link set br0 up; ip address add 10.199.0.1/24 dev br0;"
             "ip route add default via 10.199.0.254; sysctl -qw net.ipv4.ip_forward=1;"
-            f"openssl genrsa -out {self.folder}/account.key 2048"
+            f"openssl genrsa -out {self.directory}/account.key 2048"
         )
         for command in NODE_BEGINS:
             self.begin(command, *(storage if command.startswith("kube-apiserver") else ()))
         self.await_shell("kubectl get --raw /readyz")
-        self.await_shell(f"ctr -n k8s.io images import {self.folder}/images.tar")
+        self.await_shell(f"ctr -n k8s.io images import {self.directory}/images.tar")
         for command in NODE_JOINS:
             self.begin(command)
-        volumes = [self.folder / "volumes" / str(number) for number in range(5)]
+        volumes = [self.directory / "volumes" / str(number) for number in range(5)]
         for number, volume in enumerate(volumes):
             volume.mkdir(parents=True)
-            (self.folder / "volumes.yaml").open("a").write(VOLUME % (number, volume))
-        self.shell(f"kubectl apply -f {self.folder}/volumes.yaml")
+            (self.directory / "volumes.yaml").open("a").write(VOLUME % (number, volume))
+        self.shell(f"kubectl apply -f {self.directory}/volumes.yaml")
         self.await_shell("kubectl wait --for=condition=Ready node/node1")
 
     def await_shell(self, script: str) -> None:
@@ -208,7 +208,7 @@ class Node:
 def storage(host: str = "127.0.0.1") -> Iterator[list[str]]:
     """A server with access control, and two agents with etcd's API. Yields what the API server is told of them."""
     with Cluster() as cluster:
-        files = cluster.folder
+        files = cluster.directory
         users = files / "users"
         users.mkdir()
 
@@ -229,7 +229,7 @@ def storage(host: str = "127.0.0.1") -> Iterator[list[str]]:
         for agent in agents:
             agent.configure(f'token_file = "{files / "agent"}"')
             addresses.append(f"{host}:{own_ports(1)[0]}")
-            with (agent.folder / "agent.toml").open("a") as settings:
+            with (agent.directory / "agent.toml").open("a") as settings:
                 settings.write(
                     f'[etcd]\naddress = "{addresses[-1]}"\ntls = true\nusers_dir = "{users}"\nprogress_s = 5\n'
                     f'[http.tls]\ncert_file = "{files}/host.pem"\nkey_file = "{files}/host-key.pem"\n'
@@ -255,7 +255,7 @@ class Operator:
         self._node = node
         self._token = ""
         text = (ROOT / "docs" / "kubernetes.md").read_text()
-        text = text.replace(str(MANIFEST.relative_to(ROOT)), f"{node.folder}/coordd.yaml")
+        text = text.replace(str(MANIFEST.relative_to(ROOT)), f"{node.directory}/coordd.yaml")
         self._page = dict(re.findall(r"^##+ (.+)\n(?:(?!#).*\n)*?```sh\n((?:.+\n)+?)```", text, re.MULTILINE))
         """The first commands below each heading."""
         self._ctl = next(line for line in text.splitlines() if line.startswith("ctl()"))
@@ -274,10 +274,10 @@ class Operator:
         """Delete these pods, and wait for others."""
         began = time.monotonic()
         self._node.shell(f"kubectl delete pod {pods}; kubectl rollout status {of}")
-        self.demand_whole()
+        self.require_whole()
         print(f"{pods}: replaced after {time.monotonic() - began:.0f} s, and all is there", flush=True)
 
-    def demand_whole(self) -> None:
+    def require_whole(self) -> None:
         wait_for(lambda: "web" in self.ctl("services list"), "the service", PATIENCE_S)
         assert self.ctl("kv get limit") == "10"
 
@@ -290,7 +290,7 @@ class Operator:
         self._replace_all()
         self._roll_out()
         self.type("Rotate the secret", "kubectl rollout status daemonset/coordd-agent")
-        self.demand_whole()
+        self.require_whole()
 
     def _roll_out(self) -> None:
         for pods in ("statefulset/coordd", "daemonset/coordd-agent"):
@@ -299,7 +299,7 @@ class Operator:
         wait_for(
             lambda: self._node.shell(running).split() == [NEXT_IMAGE] * (SERVERS + 1), "the next image", PATIENCE_S
         )
-        self.demand_whole()
+        self.require_whole()
         print("another image is rolled out, and all is there", flush=True)
 
     def _replace_all(self) -> None:
@@ -316,14 +316,14 @@ class Operator:
         assert self.ctl("operator raft list-peers").count("coordd-") == SERVERS
 
 
-def _inside(folder: Path) -> None:
+def _inside(directory: Path) -> None:
     # The first process of a namespace gets no signal that it does not handle.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("ended by a signal"))
     for place in ("/run", "/var/lib", "/var/log"):
-        (folder / place[1:]).mkdir(parents=True)
-        subprocess.run(["mount", "--bind", folder / place[1:], place], check=True)
+        (directory / place[1:]).mkdir(parents=True)
+        subprocess.run(["mount", "--bind", directory / place[1:], place], check=True)
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
-    node = Node(folder)
+    node = Node(directory)
     with storage() as options:
         began = time.monotonic()
         node.start(options)
@@ -333,7 +333,7 @@ def _inside(folder: Path) -> None:
         except BaseException:
             print(node.shell("kubectl get pod,pv,pvc -A -o wide; kubectl get events | tail -n 40", check=False))
             raise
-    complaints = set(re.findall(COMPLAINTS, (folder / "kube-apiserver.log").read_text()))
+    complaints = set(re.findall(COMPLAINTS, (directory / "kube-apiserver.log").read_text()))
     assert not complaints, "\n".join(sorted(complaints)[:20])
 
 
@@ -364,11 +364,11 @@ def run() -> bool:
     installed()
     podman("tag", built_image(), IMAGE)
     with tempfile.TemporaryDirectory(prefix="kube") as name:
-        folder = Path(name)
+        directory = Path(name)
         for image, line in ((PAUSE, 'ENTRYPOINT ["sleep", "infinity"]'), (NEXT_IMAGE, "LABEL next=1")):
-            (folder / "Containerfile").write_text(f"FROM {IMAGE}\n{line}\n")
+            (directory / "Containerfile").write_text(f"FROM {IMAGE}\n{line}\n")
             podman("build", "-t", image, name)
-        podman("save", "--multi-image-archive", "-o", f"{folder}/images.tar", IMAGE, NEXT_IMAGE, PAUSE)
+        podman("save", "--multi-image-archive", "-o", f"{directory}/images.tar", IMAGE, NEXT_IMAGE, PAUSE)
         own = ["unshare", "--net", "--mount", "--pid", "--fork", "--mount-proc", "--kill-child"]
         try:
             done = subprocess.run(

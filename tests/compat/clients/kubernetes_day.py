@@ -88,21 +88,21 @@ class Programs:
 def _inside(seconds: float) -> None:
     with tempfile.TemporaryDirectory() as name, ServerCluster(Path(name) / "servers") as cluster, ExitStack() as stack:
         cluster.bootstrap()
-        folder, addresses = Path(name), []
+        directory, addresses = Path(name), []
         for agent in (AgentProcess(cluster, "a"), AgentProcess(cluster, "b")):
             addresses.append(f"127.0.0.1:{free_ports(1)[0]}")
-            with (agent.folder / "agent.toml").open("a") as settings:
+            with (agent.directory / "agent.toml").open("a") as settings:
                 settings.write(f'[etcd]\naddress = "{addresses[-1]}"\nprogress_s = 5\n')
             agent.start()
             stack.callback(agent.kill)
-        port = stack.enter_context(api_server(["--etcd-servers=http://" + ",http://".join(addresses)], folder))
+        port = stack.enter_context(api_server(["--etcd-servers=http://" + ",http://".join(addresses)], directory))
         at = {"server": f"https://127.0.0.1:{port}", "insecure-skip-tls-verify": True}
         user = {"clusters": [{"name": "c", "cluster": at}], "users": [{"name": "u", "user": {"token": TOKEN}}]}
         context = {"contexts": [{"name": "x", "context": {"cluster": "c", "user": "u"}}], "current-context": "x"}
-        (folder / "admin.json").write_text(json.dumps({"apiVersion": "v1", "kind": "Config", **user, **context}))
+        (directory / "admin.json").write_text(json.dumps({"apiVersion": "v1", "kind": "Config", **user, **context}))
         words = CONTROLLERS.split()
-        with (folder / "manager.log").open("wb") as log:
-            manager = subprocess.Popen([installed() / words[0], *words[1:]], cwd=folder, stdout=log, stderr=log)
+        with (directory / "manager.log").open("wb") as log:
+            manager = subprocess.Popen([installed() / words[0], *words[1:]], cwd=directory, stdout=log, stderr=log)
         stack.callback(manager.wait)
         stack.callback(manager.kill)
 
@@ -131,7 +131,7 @@ def _inside(seconds: float) -> None:
         )
         for values in programs.told.values():
             assert values == sorted(set(values)), "a watch was told twice, or in another order"
-        complaints = set(re.findall(COMPLAINTS, (folder / "log").read_text()))
+        complaints = set(re.findall(COMPLAINTS, (directory / "log").read_text()))
         assert not complaints, "\n".join(sorted(complaints)[:20])
 
 

@@ -25,31 +25,33 @@ PORTS = range(26_100, 26_107)
 
 def run() -> bool:
     with tempfile.TemporaryDirectory(prefix="move-", dir="/tmp") as name, ExitStack() as ended:
-        folder = Path(name)
+        directory = Path(name)
         http, dns, *others = free_ports(7, PORTS)
         ports = dict(zip(("http", "dns", "server", "serf_lan", "serf_wan"), (http, dns, *others), strict=False))
-        (folder / "ports.json").write_text(json.dumps({"ports": ports | {"grpc": -1}}))
-        places = [*(str(TEAM / one) for one in ("consul.d", "services")), str(folder / "ports.json")]
-        with _consul(folder, places, (http, dns)) as before:
-            _coordctl(folder, "import", "consul", *places, "--out", str(folder / "etc"), "--encoding", "cp1252")
-            _fit(folder / "etc", *others[3:])
-            ended.enter_context(_running("coordd", folder))
-            _coordctl(folder, "import", "consul", "--from", f"http://127.0.0.1:{http}", "--out", str(folder / "etc"))
-        ended.enter_context(_running("coordd-agent", folder))
+        (directory / "ports.json").write_text(json.dumps({"ports": ports | {"grpc": -1}}))
+        places = [*(str(TEAM / one) for one in ("consul.d", "services")), str(directory / "ports.json")]
+        with _consul(directory, places, (http, dns)) as before:
+            _coordctl(directory, "import", "consul", *places, "--out", str(directory / "etc"), "--encoding", "cp1252")
+            _fit(directory / "etc", *others[3:])
+            ended.enter_context(_running("coordd", directory))
+            _coordctl(
+                directory, "import", "consul", "--from", f"http://127.0.0.1:{http}", "--out", str(directory / "etc")
+            )
+        ended.enter_context(_running("coordd-agent", directory))
         return answers_as_before((http, dns), before)
 
 
 @contextmanager
-def _consul(folder: Path, places: list[str], ports: tuple[int, int]) -> Iterator[Told]:
-    copies = folder / "copies"
+def _consul(directory: Path, places: list[str], ports: tuple[int, int]) -> Iterator[Told]:
+    copies = directory / "copies"
     copy_for_consul(map(Path, places), copies)
     command = [
         str(debian_program("consul", "bullseye")),
         "agent",
         f"-config-dir={copies}",
-        f"-data-dir={folder / 'old'}",
+        f"-data-dir={directory / 'old'}",
     ]
-    old = Daemon.start("consul", command, folder / "consul.log", os.environ)
+    old = Daemon.start("consul", command, directory / "consul.log", os.environ)
     try:
         yield ask_before(ports, old.check_alive)
     finally:
@@ -57,21 +59,21 @@ def _consul(folder: Path, places: list[str], ports: tuple[int, int]) -> Iterator
         old.process.wait()
 
 
-def _fit(folder: Path, raft_port: int, client_port: int) -> None:
+def _fit(directory: Path, raft_port: int, client_port: int) -> None:
     """The packaged units have folders and ports that this host may need for something else."""
-    text = {name: (folder / f"{name}.toml").read_text(encoding="utf-8") for name in ("server", "agent")}
+    text = {name: (directory / f"{name}.toml").read_text(encoding="utf-8") for name in ("server", "agent")}
     for name, content in text.items():
         values: Mapping[str, Any] = tomllib.loads(
             content.replace(":8310", f":{raft_port}").replace(":8311", f":{client_port}")
         )
-        own = {"local_socket": str(folder / "agent.sock")} if name == "agent" else {"log_level": "info"}
-        write_toml(folder / f"{name}.toml", {**values, **own, "data_dir": str(folder / name)})
+        own = {"local_socket": str(directory / "agent.sock")} if name == "agent" else {"log_level": "info"}
+        write_toml(directory / f"{name}.toml", {**values, **own, "data_dir": str(directory / name)})
 
 
 @contextmanager
-def _running(name: str, folder: Path) -> Iterator[None]:
+def _running(name: str, directory: Path) -> Iterator[None]:
     file = {"coordd": "server.toml", "coordd-agent": "agent.toml"}[name]
-    started = Daemon.start(name, daemon_command(name, folder / "etc" / file), folder / f"{name}.log", os.environ)
+    started = Daemon.start(name, daemon_command(name, directory / "etc" / file), directory / f"{name}.log", os.environ)
     try:
         started.wait_ready(PATIENCE_S)
         yield
@@ -80,6 +82,6 @@ def _running(name: str, folder: Path) -> Iterator[None]:
         started.process.wait()
 
 
-def _coordctl(folder: Path, *arguments: str) -> None:
-    environment = {**os.environ, "CONSUL_HTTP_TOKEN": MANAGEMENT[0][1], "XDG_CONFIG_HOME": str(folder)}
+def _coordctl(directory: Path, *arguments: str) -> None:
+    environment = {**os.environ, "CONSUL_HTTP_TOKEN": MANAGEMENT[0][1], "XDG_CONFIG_HOME": str(directory)}
     subprocess.run([*program("coordctl"), *arguments], env=environment, check=True)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 __all__ = [
     "DEBIAN_PYTHON",
-    "FOLDER",
+    "DIRECTORY",
     "LEFT_OUT",
     "LeftOutError",
     "conda_programs",
@@ -23,7 +23,7 @@ __all__ = [
 DEBIAN_PYTHON = Path("/usr/bin/python3")
 """Every user of the host may run it."""
 
-FOLDER = Path(__file__).parents[3] / ".venv" / "clients"
+DIRECTORY = Path(__file__).parents[3] / ".venv" / "clients"
 
 MIRROR, KEYS = "http://deb.debian.org/debian", "/usr/share/keyrings/debian-archive-keyring.gpg"
 
@@ -38,48 +38,48 @@ LEFT_OUT = 3
 
 def environment(name: str, *requirements: str) -> Path:
     """The interpreter of a virtual environment with these packages."""
-    folder = FOLDER / name
-    done = folder / "requirements.txt"
+    directory = DIRECTORY / name
+    done = directory / "requirements.txt"
     if not done.exists() or done.read_text().split() != list(requirements):
-        shutil.rmtree(folder, ignore_errors=True)
-        subprocess.run([sys.executable, "-m", "venv", folder], check=True)
-        subprocess.run([folder / "bin" / "pip", "install", "-q", *requirements], check=True)
+        shutil.rmtree(directory, ignore_errors=True)
+        subprocess.run([sys.executable, "-m", "venv", directory], check=True)
+        subprocess.run([directory / "bin" / "pip", "install", "-q", *requirements], check=True)
         done.write_text("\n".join(requirements))
-    return folder / "bin" / "python"
+    return directory / "bin" / "python"
 
 
 def libraries(name: str, *requirements: str) -> Path:
     """A folder for the PYTHONPATH of Debian's interpreter."""
-    folder = FOLDER / name
-    done = folder / "requirements.txt"
+    directory = DIRECTORY / name
+    done = directory / "requirements.txt"
     if not done.exists() or done.read_text().split() != list(requirements):
-        shutil.rmtree(folder, ignore_errors=True)
-        pip = [sys.executable, "-m", "pip", "--python", DEBIAN_PYTHON, "install", "-q", "--target", folder]
+        shutil.rmtree(directory, ignore_errors=True)
+        pip = [sys.executable, "-m", "pip", "--python", DEBIAN_PYTHON, "install", "-q", "--target", directory]
         subprocess.run([*pip, *requirements], check=True)
         done.write_text("\n".join(requirements))
-    return folder
+    return directory
 
 
 def npm_packages(name: str, *packages: str) -> Path:
     """Their `node_modules`."""
-    folder = FOLDER / name
+    directory = DIRECTORY / name
     # Without --prefer-offline npm asks its registry about what is here already, and waits for more than a minute if there is none.
-    options = ["--silent", "--no-audit", "--prefer-offline", "--prefix", folder]
+    options = ["--silent", "--no-audit", "--prefer-offline", "--prefix", directory]
     subprocess.run(["npm", "install", *options, *packages], check=True)
-    return folder / "node_modules"
+    return directory / "node_modules"
 
 
 def source(python: Path, name: str, version: str) -> Path:
     """The unpacked source distribution, new in each run, since a run may change it."""
-    archive = FOLDER / f"{name}-{version}.tar.gz"
+    archive = DIRECTORY / f"{name}-{version}.tar.gz"
     if not archive.exists():
-        wanted = ["--no-deps", "--no-binary", ":all:", "--dest", str(FOLDER), f"{name}=={version}"]
+        wanted = ["--no-deps", "--no-binary", ":all:", "--dest", str(DIRECTORY), f"{name}=={version}"]
         subprocess.run([python, "-m", "pip", "download", "-q", *wanted], check=True)
-    folder = FOLDER / archive.name.removesuffix(".tar.gz")
-    shutil.rmtree(folder, ignore_errors=True)
+    directory = DIRECTORY / archive.name.removesuffix(".tar.gz")
+    shutil.rmtree(directory, ignore_errors=True)
     with tarfile.open(archive) as opened:
-        opened.extractall(FOLDER, filter="data")
-    return folder
+        opened.extractall(DIRECTORY, filter="data")
+    return directory
 
 
 def conda_programs(name: str, *packages: str) -> Path:
@@ -87,10 +87,10 @@ def conda_programs(name: str, *packages: str) -> Path:
 
     Raises: LeftOutError without micromamba.
     """
-    prefix = FOLDER / f"conda-{name}"
+    prefix = DIRECTORY / f"conda-{name}"
     marker = prefix / "packages.txt"
-    FOLDER.mkdir(parents=True, exist_ok=True)
-    with (FOLDER / f"conda-{name}.lock").open("w") as lock:
+    DIRECTORY.mkdir(parents=True, exist_ok=True)
+    with (DIRECTORY / f"conda-{name}.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)  # clients that share a package run in parallel
         if not marker.exists() or marker.read_text().split() != list(packages):
             if shutil.which("micromamba") is None:
@@ -108,29 +108,29 @@ def debian_program(name: str, release: str = "", package: str = "") -> Path:
 
     Raises: LeftOutError.
     """
-    folder = FOLDER / f"{name}-{release}".rstrip("-")
-    found = folder / "usr" / "bin" / name
-    folder.mkdir(parents=True, exist_ok=True)
-    with (folder / "lock").open("w") as lock:
+    directory = DIRECTORY / f"{name}-{release}".rstrip("-")
+    found = directory / "usr" / "bin" / name
+    directory.mkdir(parents=True, exist_ok=True)
+    with (directory / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)  # tests and clients may run beside each other, and both want Consul
         if not found.exists():
-            options = _lists_of(release, folder / "apt") if release else []
-            subprocess.run(["apt-get", *options, "download", "-q", package or name], cwd=folder, check=True)
-            (archive,) = folder.glob("*.deb")
-            subprocess.run(["dpkg-deb", "--extract", archive, folder], check=True)
+            options = _lists_of(release, directory / "apt") if release else []
+            subprocess.run(["apt-get", *options, "download", "-q", package or name], cwd=directory, check=True)
+            (archive,) = directory.glob("*.deb")
+            subprocess.run(["dpkg-deb", "--extract", archive, directory], check=True)
     return found
 
 
-def _lists_of(release: str, folder: Path) -> list[str]:
+def _lists_of(release: str, directory: Path) -> list[str]:
     """Options with which apt knows the packages of this release alone, and leaves the host's lists as they are."""
     for room in ("lists/partial", "archives/partial"):
-        (folder / room).mkdir(parents=True, exist_ok=True)
-    (folder / "sources.list").write_text(f"deb [signed-by={KEYS}] {MIRROR} {release} main\n")
+        (directory / room).mkdir(parents=True, exist_ok=True)
+    (directory / "sources.list").write_text(f"deb [signed-by={KEYS}] {MIRROR} {release} main\n")
     settings = {
-        "Dir::State": folder,
+        "Dir::State": directory,
         "Dir::State::status": "/dev/null",
-        "Dir::Cache": folder,
-        "Dir::Etc::sourcelist": folder / "sources.list",
+        "Dir::Cache": directory,
+        "Dir::Etc::sourcelist": directory / "sources.list",
         "Dir::Etc::sourceparts": "/dev/null",
         "APT::Update::Error-Mode": "any",
     }

@@ -52,21 +52,21 @@ class _Api(NamedTuple):
 class _Node:
     """A host with an agent and a Patroni with its PostgreSQL, and a client that writes to it all the time."""
 
-    def __init__(self, name: str, folder: Path, cluster: ServerCluster, api: _Api) -> None:
+    def __init__(self, name: str, directory: Path, cluster: ServerCluster, api: _Api) -> None:
         self.name = name
         self.agent = AgentProcess(cluster, name)
         port = self.agent.http_port
         if api.is_etcd:
             (port,) = own_ports(1)
-            with (self.agent.folder / "agent.toml").open("a") as file:
+            with (self.agent.directory / "agent.toml").open("a") as file:
                 file.write(f'[etcd]\naddress = "127.0.0.1:{port}"\n')
         self.agent.start()
         self.link = Link(port)
-        self._folder = folder / name
-        self._environment = {**os.environ, "PYTHONPATH": str(folder / "libraries")}
-        self._folder.mkdir()
+        self._directory = directory / name
+        self._environment = {**os.environ, "PYTHONPATH": str(directory / "libraries")}
+        self._directory.mkdir()
         self.port, self.rest = own_ports(2)
-        data = self._folder / "data"
+        data = self._directory / "data"
         config = {
             "scope": "pg",
             "name": name,
@@ -81,7 +81,7 @@ class _Node:
                 "connect_address": f"127.0.0.1:{self.port}",
                 "data_dir": str(data),
                 "bin_dir": str(_programs()),
-                "pgpass": str(self._folder / "pgpass"),
+                "pgpass": str(self._directory / "pgpass"),
                 "pg_hba": [
                     "local all all trust",
                     "host all all 127.0.0.1/32 md5",
@@ -89,28 +89,28 @@ class _Node:
                 ],
                 "authentication": {"superuser": PASSWORD, "replication": PASSWORD, "rewind": PASSWORD},
                 "parameters": {
-                    "unix_socket_directories": str(self._folder),
+                    "unix_socket_directories": str(self._directory),
                     "shared_buffers": "16MB",
                     "log_min_messages": "fatal",
                 },
             },
         }
-        (self._folder / "patroni.yml").write_text(json.dumps(config))  # JSON is YAML
-        _give_to_account(self._folder)
+        (self._directory / "patroni.yml").write_text(json.dumps(config))  # JSON is YAML
+        _give_to_account(self._directory)
         self._patroni: subprocess.Popen[bytes] | None = None
-        self._written = self._folder / "written"
+        self._written = self._directory / "written"
         with self._written.open("wb") as output:
             self._writer = subprocess.Popen(
                 [DEBIAN_PYTHON, WRITER, str(self.port)], stdout=output, env=self._environment
             )
 
     def start(self) -> None:
-        with (self._folder / "patroni.log").open("ab") as log:
+        with (self._directory / "patroni.log").open("ab") as log:
             self._patroni = subprocess.Popen(
-                [DEBIAN_PYTHON, "-m", "patroni", self._folder / "patroni.yml"],
+                [DEBIAN_PYTHON, "-m", "patroni", self._directory / "patroni.yml"],
                 stdout=log,
                 stderr=log,
-                cwd=self._folder,
+                cwd=self._directory,
                 env=self._environment,
                 user=ACCOUNT,
                 group=ACCOUNT,
@@ -127,13 +127,13 @@ class _Node:
         """All of it, as when the host fails."""
         self.agent.kill()
         assert self._patroni is not None
-        server = psutil.Process(int((self._folder / "data" / "postmaster.pid").read_text().split()[0]))
+        server = psutil.Process(int((self._directory / "data" / "postmaster.pid").read_text().split()[0]))
         for process in [psutil.Process(self._patroni.pid), server, *server.children(recursive=True)]:
             with contextlib.suppress(psutil.NoSuchProcess):
                 process.kill()
         self._patroni.wait()
 
-    def end(self) -> None:
+    def close(self) -> None:
         self._writer.kill()
         self._writer.wait()
         if self._patroni is not None and self._patroni.poll() is None:
@@ -143,7 +143,7 @@ class _Node:
         self.agent.kill()
 
     def log(self) -> str:
-        file = self._folder / "patroni.log"
+        file = self._directory / "patroni.log"
         return file.read_text(errors="replace") if file.exists() else ""
 
 
@@ -155,26 +155,26 @@ def run() -> bool:
 
 
 def _run(api: _Api) -> bool:
-    folder = Path(tempfile.mkdtemp(prefix="patroni"))
-    folder.chmod(0o755)
+    directory = Path(tempfile.mkdtemp(prefix="patroni"))
+    directory.chmod(0o755)
     nodes: list[_Node] = []
     try:
         # The account may not reach into this checkout.
-        shutil.copytree(libraries("patroni", *PACKAGES), folder / "libraries")
-        with ServerCluster(folder / "servers") as cluster:
+        shutil.copytree(libraries("patroni", *PACKAGES), directory / "libraries")
+        with ServerCluster(directory / "servers") as cluster:
             cluster.bootstrap()
             try:
-                nodes += [_Node("a", folder, cluster, api), _Node("b", folder, cluster, api)]
+                nodes += [_Node("a", directory, cluster, api), _Node("b", directory, cluster, api)]
                 _fail_over(cluster, nodes[0], nodes[1], api.roles)
             finally:
                 for node in nodes:
-                    node.end()
+                    node.close()
     except BaseException:
         for node in nodes:
             print(f"--- {node.name}\n{node.log()[-6000:]}")
         raise
     finally:
-        shutil.rmtree(folder, ignore_errors=True)
+        shutil.rmtree(directory, ignore_errors=True)
     return True
 
 
@@ -250,9 +250,9 @@ def _programs() -> Path:
     return max(Path("/usr/lib/postgresql").glob("*/bin"), key=lambda folder: int(folder.parent.name))
 
 
-def _give_to_account(folder: Path) -> None:
+def _give_to_account(directory: Path) -> None:
     if ACCOUNT:
         account = pwd.getpwnam(ACCOUNT)
-        for path in (folder, *folder.iterdir()):
+        for path in (directory, *directory.iterdir()):
             os.chown(path, account.pw_uid, account.pw_gid)
-    folder.chmod(0o700)
+    directory.chmod(0o700)

@@ -110,12 +110,12 @@ def name_server(port: int) -> Iterator[None]:
 
 
 @contextmanager
-def prometheus(binary: Path, settings: str, folder: Path, before: Sequence[str] = ()) -> Iterator[str]:
+def prometheus(binary: Path, settings: str, directory: Path, before: Sequence[str] = ()) -> Iterator[str]:
     """Its address."""
-    file = folder / "prometheus.yml"
+    file = directory / "prometheus.yml"
     file.write_text(settings)
     address = f"127.0.0.1:{own_ports(1)[0]}"
-    options = [f"--config.file={file}", f"--storage.tsdb.path={folder}/data", f"--web.listen-address={address}"]
+    options = [f"--config.file={file}", f"--storage.tsdb.path={directory}/data", f"--web.listen-address={address}"]
     process = subprocess.Popen([*before, binary, *options], stderr=subprocess.DEVNULL)
     try:
         yield address
@@ -136,14 +136,14 @@ def run() -> bool:
     names = os.geteuid() == 0
     expected = EXPECTED | ({("names", "up", "")} if names else set())
     text = CONFIGURATION + (NAMES_CONFIGURATION if names else "")
-    with Dev(environment=suite_environment()) as dev, tempfile.TemporaryDirectory() as folder:
+    with Dev(environment=suite_environment()) as dev, tempfile.TemporaryDirectory() as directory:
         service = {"Name": "web", "Address": "127.0.0.1", "Port": dev.http_port, "Tags": ["metrics"]}
         dev.ask("PUT", "agent/service/register", service)
-        own_names = ask_names_at(NAME_SERVER, Path(folder) / "resolv.conf") if names else []
+        own_names = ask_names_at(NAME_SERVER, Path(directory) / "resolv.conf") if names else []
         settings = text.replace("AGENT", f"127.0.0.1:{dev.http_port}")
         with (
             name_server(dev.dns_port) if names else contextlib.nullcontext(),
-            prometheus(debian_program("prometheus"), settings, Path(folder), own_names) as address,
+            prometheus(debian_program("prometheus"), settings, Path(directory), own_names) as address,
         ):
             return shows(scraped, address, expected)
 
@@ -154,7 +154,7 @@ def run_catalog() -> bool:
     with (
         Dev(environment=suite_environment()) as open_to_all,
         Dev(token=TOKEN, environment=suite_environment()) as guarded,
-        tempfile.TemporaryDirectory() as folder,
+        tempfile.TemporaryDirectory() as directory,
     ):
         agents = {"open": open_to_all, "guarded": guarded}
         settings = CATALOG_CONFIGURATION.replace("TOKEN", TOKEN)
@@ -165,7 +165,7 @@ def run_catalog() -> bool:
                 check = {"CheckID": name, "TTL": "1h", "Status": "passing"}
                 agent.ask("PUT", "agent/service/register", {**service, "ID": name, "Check": check})
 
-        with prometheus(binary, settings, Path(folder)) as address:
+        with prometheus(binary, settings, Path(directory)) as address:
             labels = ("passing", ",metrics,v2,", "core")
             both = {(job, name, *labels) for job in agents for name in ("a", "b")}
             if not shows(discovered, address, both):

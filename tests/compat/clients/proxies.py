@@ -101,10 +101,10 @@ def run_caddy() -> bool:
     with (
         Dev(environment=suite_environment()) as dev,
         _servers(dev) as servers,
-        tempfile.TemporaryDirectory() as folder,
+        tempfile.TemporaryDirectory() as directory,
     ):
         (port,) = own_ports(1)
-        file = Path(folder) / "Caddyfile"
+        file = Path(directory) / "Caddyfile"
         file.write_text(CADDYFILE.replace("PORT", str(port)).replace("DNS", str(dev.dns_port)))
         with _running([program, "run", "--config", file, "--adapter", "caddyfile"]):
             _follows_health(port, "/", servers)

@@ -12,11 +12,11 @@ VERSION = "1.8.0"
 
 def run() -> bool:
     python = environment("py-consul", "pytest", "pytest-asyncio", "pytest-timeout", "requests", "aiohttp", "packaging")
-    folder = source(python, "py_consul", VERSION)
-    (folder / "conftest.py").unlink()
-    agent_tests = folder / "tests" / "api" / "test_agent.py"
+    directory = source(python, "py_consul", VERSION)
+    (directory / "conftest.py").unlink()
+    agent_tests = directory / "tests" / "api" / "test_agent.py"
     # There the agent is in a container of its own, where it always has port 8500.
     text, count = re.subn(r'"(http://[a-z0-9.]+):8500"', r'f"\1:{consul_port}"', agent_tests.read_text())
     assert count, "the suite has changed"
     agent_tests.write_text(text)
-    return run_pytest(python, folder, ["-p", "py_consul_fixtures", "tests"])
+    return run_pytest(python, directory, ["-p", "py_consul_fixtures", "tests"])

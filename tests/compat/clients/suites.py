@@ -21,8 +21,8 @@ def suite_environment(**more: str) -> dict[str, str]:
     return {**os.environ, **settings, **more}
 
 
-def run_pytest(python: Path, folder: Path, options: list[str], **settings: str) -> bool:
-    """Whether all tests passed. `folder`: where the suite is."""
+def run_pytest(python: Path, directory: Path, options: list[str], **settings: str) -> bool:
+    """Whether all tests passed. `directory`: where the suite is."""
     common = ["-m", "pytest", "--override-ini", "addopts=", "--timeout", str(TEST_SECONDS), "-q", "--durations", "5"]
-    done = subprocess.run([python, *common, *options], cwd=folder, env=suite_environment(**settings), check=False)
+    done = subprocess.run([python, *common, *options], cwd=directory, env=suite_environment(**settings), check=False)
     return done.returncode == 0

@@ -74,11 +74,11 @@ class Told(NamedTuple):
     """They are to be the same after the move."""
 
 
-def copy_for_consul(places: Iterable[Path], folder: Path) -> None:
+def copy_for_consul(places: Iterable[Path], directory: Path) -> None:
     """Consul reads no files but those in UTF-8. `places`: files and folders, in the order in which they count."""
-    folder.mkdir()
+    directory.mkdir()
     for number, file in enumerate(one for place in places for one in _files(place)):
-        (folder / f"{number:02}-{file.name}").write_text(_text(file), encoding="utf-8")
+        (directory / f"{number:02}-{file.name}").write_text(_text(file), encoding="utf-8")
 
 
 def _files(place: Path) -> list[Path]:
@@ -91,11 +91,11 @@ def _text(file: Path) -> str:
     return content.decode("cp1252" if file.name == "cache.hcl" else encoding)
 
 
-def ask_before(ports: tuple[int, int], demand_alive: Callable[[], None] = lambda: None) -> Told:
-    """Fills Consul and asks it. `ports`: of HTTP and DNS. `demand_alive` raises if Consul has ended."""
+def ask_before(ports: tuple[int, int], require_alive: Callable[[], None] = lambda: None) -> Told:
+    """Fills Consul and asks it. `ports`: of HTTP and DNS. `require_alive` raises if Consul has ended."""
 
     def started() -> Side | None:
-        demand_alive()
+        require_alive()
         try:
             return Side("Consul", ports)
         except Exception:  # it is not there yet

@@ -16,9 +16,9 @@ def run() -> bool:
         f"tooz[consul,etcd3gw]=={VERSION}",
         *("setuptools<81", "pytest", "pytest-timeout", "testtools", "fixtures", "ddt"),
     )
-    folder = source(python, "tooz", VERSION)
+    directory = source(python, "tooz", VERSION)
     options = ["-c", "/dev/null", "--rootdir", ".", "tooz/tests/test_coordination.py"]
     (port,) = own_ports(1)
     with Dev("--etcd-port", str(port), environment=suite_environment()) as dev:
         urls = f"consul://127.0.0.1:{dev.http_port}", f"etcd3+http://127.0.0.1:{port}"
-        return all(run_pytest(python, folder, options, TOOZ_TEST_URL=url) for url in urls)
+        return all(run_pytest(python, directory, options, TOOZ_TEST_URL=url) for url in urls)

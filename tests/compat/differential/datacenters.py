@@ -56,10 +56,10 @@ class Joined(Side):
 
 def steps(chance: random.Random, count: int) -> list[Step]:
     made = chance.choice(AREAS).steps(chance, count)
-    return [_elsewhere(chance, step) if chance.random() < 0.8 else chance.choice(QUESTIONS) for step in made]
+    return [_remote(chance, step) if chance.random() < 0.8 else chance.choice(QUESTIONS) for step in made]
 
 
-def _elsewhere(chance: random.Random, step: Step) -> Step:
+def _remote(chance: random.Random, step: Step) -> Step:
     place = chance.choice(PLACES)
     if isinstance(step.body, dict) and step.path.startswith("catalog/"):
         return step._replace(body=step.body | {"Datacenter": place})

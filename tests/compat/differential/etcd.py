@@ -246,7 +246,7 @@ def first_difference(ours: Side, theirs: Side, steps: list[Step]) -> tuple[int, 
 def etcd() -> Iterator[str]:
     """Its address."""
     program = debian_program("etcd", package="etcd-server")
-    with tempfile.TemporaryDirectory() as folder:
+    with tempfile.TemporaryDirectory() as directory:
         client, peer = (f"127.0.0.1:{port}" for port in own_ports(2))
         urls = {
             "listen-client": client,
@@ -255,7 +255,7 @@ def etcd() -> Iterator[str]:
             "initial-advertise-peer": peer,
         }
         options = [f"--{name}-urls=http://{address}" for name, address in urls.items()]
-        command = [program, f"--data-dir={folder}", f"--initial-cluster=default=http://{peer}", *options]
+        command = [program, f"--data-dir={directory}", f"--initial-cluster=default=http://{peer}", *options]
         process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
         try:
             wait_until_healthy(client)

@@ -42,10 +42,10 @@ def consul(
         "ports": ports,
         "acl": ACCESS if access else {},
     }
-    with tempfile.TemporaryDirectory() as folder:
-        file = Path(folder) / "config.json"
+    with tempfile.TemporaryDirectory() as directory:
+        file = Path(directory) / "config.json"
         file.write_text(json.dumps(config))
-        role = ["-server", "-bootstrap-expect=1", f"-data-dir={folder}/data"] if on_disk else ["-dev"]
+        role = ["-server", "-bootstrap-expect=1", f"-data-dir={directory}/data"] if on_disk else ["-dev"]
         program = debian_program("consul", RELEASE)
         command = [program, "agent", *role, "-bind=127.0.0.1", f"-config-file={file}"]
         process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)

@@ -27,13 +27,13 @@ def ask(port: int, name: str, options: dict[str, Any], node: str) -> dict[str, A
         answer = transport(question, "127.0.0.1", _PATIENCE_S, port, one_rr_per_rrset=True)
     except (OSError, dns.exception.DNSException) as error:
         return {"rcode": f"no answer: {error!r}"}
-    texts = {
+    strings = {
         section: sorted(_text(record, node) for record in getattr(answer, section))
         for section in ("answer", "authority", "additional")
     }
     if options.get("drawn"):
-        texts = {section: sorted(" ".join(text.split(" ")[1:4]) for text in texts[section]) for section in texts}
-    return texts | {
+        strings = {section: sorted(" ".join(text.split(" ")[1:4]) for text in strings[section]) for section in strings}
+    return strings | {
         "rcode": dns.rcode.to_text(answer.rcode()),
         "flags": dns.flags.to_text(answer.flags),
         "edns": (answer.payload, [str(option) for option in answer.options]) if answer.edns >= 0 else None,

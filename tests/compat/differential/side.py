@@ -18,7 +18,7 @@ __all__ = ["Answer", "Side"]
 _PATIENCE_S = 30
 _ID = re.compile(r"\b[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}\b")
 _TOLD_INDEX = re.compile(r"(?<=modify )index \d+")
-_ALL_RIGHTS = (("X-Consul-Token", MANAGEMENT),)
+_ALL_PERMISSIONS = (("X-Consul-Token", MANAGEMENT),)
 _OF_ACL = {
     "binding-rules": "binding-rule",
     "auth-methods": "auth-method",
@@ -71,7 +71,7 @@ class Side:
             max(_indexes_in([self._managed("GET", "catalog/nodes"), self._managed("GET", "health/state/any")])) + 1
         )
         """How the server's own node came into the catalog is no matter."""
-        self._with_acl = self._send(Step("GET", "acl/token/self", headers=_ALL_RIGHTS))[0] == _OK
+        self._with_acl = self._send(Step("GET", "acl/token/self", headers=_ALL_PERMISSIONS))[0] == _OK
         if self._with_acl:
             self._own[self._managed("GET", "acl/token/self")["AccessorID"]] = "<management>"
 
@@ -119,7 +119,7 @@ class Side:
 
     def _managed(self, method: str, path: str, body: Any = None) -> Any:
         """What the management token is answered; None where that is no JSON."""
-        step = Step(method, path, body, headers=_ALL_RIGHTS)
+        step = Step(method, path, body, headers=_ALL_PERMISSIONS)
         status, _, raw = self._send(step)
         answer = raw if status else self._send(step)[2]  # the connection may have been idle for too long
         with suppress(ValueError):

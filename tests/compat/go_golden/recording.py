@@ -71,7 +71,7 @@ _WRONG = (
     "*",
 )
 _GROUPS = ("(", "(", "(?:", "(?i:", "(?s:", "(?m:", "(?-i:", "(?i)", "(?U)", "(?im)")
-_TEXTS = (
+_STRINGS = (
     "",
     "a",
     "ab ab",
@@ -107,12 +107,12 @@ def _pattern(draw: random.Random, depth: int = 0) -> str:
 
 def regexes(draw: random.Random) -> Iterator[dict[str, str]]:
     for _ in range(_COUNT):
-        yield {"pattern": _pattern(draw), "text": draw.choice(_TEXTS), "new": draw.choice(_NEW)}
+        yield {"pattern": _pattern(draw), "text": draw.choice(_STRINGS), "new": draw.choice(_NEW)}
 
 
 # --- templates ------------------------------------------------------------------------------------------------------------
 
-_TEXTS_IN_TEMPLATES = (
+_STRINGS_IN_TEMPLATES = (
     *("", "a", "a b", "yes", "1.5", "007", "0x1f", "a: b", "- x", "#c", "it's", "<a&b>", '"q"', "a\\b", "é", "\t\x01"),
     *("x\ny", "~", "@a", " a", "a ", "a,b", "[x]", "10.0.0.1", "2020-01-01", "a/b/c.d", "Hello-World", "TRUE", "-5"),
     *("1e3", "k: ", "?", "long " * 30 + "text", "a  b " * 30 + ": c", "é\t " * 40),
@@ -134,11 +134,11 @@ def _value_of_json(draw: random.Random, depth: int = 0) -> Any:
         return {draw.choice(keys): _value_of_json(draw, depth + 1) for _ in range(size)}
     if depth < 3 and kind < 0.45:
         return [_value_of_json(draw, depth + 1) for _ in range(size)]
-    return draw.choice((*_TEXTS_IN_TEMPLATES, True, False, None, 1.5, 0.25, 1234567.5))
+    return draw.choice((*_STRINGS_IN_TEMPLATES, True, False, None, 1.5, 0.25, 1234567.5))
 
 
 def _text(draw: random.Random) -> str:
-    return json.dumps(draw.choice(_TEXTS_IN_TEMPLATES), ensure_ascii=False)
+    return json.dumps(draw.choice(_STRINGS_IN_TEMPLATES), ensure_ascii=False)
 
 
 def _json(draw: random.Random, kind: type) -> str:
@@ -205,7 +205,7 @@ _CASES = [f"sprig_{name} {given}" for given, names in _SPRIG.items() for name in
 def _filled(draw: random.Random, name: str) -> str:
     match name:
         case "text":
-            return json.dumps(draw.choice(_TEXTS_IN_TEMPLATES), ensure_ascii=False)
+            return json.dumps(draw.choice(_STRINGS_IN_TEMPLATES), ensure_ascii=False)
         case "number":
             return draw.choice(_NUMBERS)
         case "whole":

@@ -66,12 +66,12 @@ def notices(edits: Sequence[Edit], test: str) -> bool:
     silence = os.open(os.devnull, os.O_WRONLY)
     loud = os.dup(1), os.dup(2)
     # A folder of its own: pytest's runs at the same time disturb each other while they choose the next free number.
-    with planted(*edits), tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
+    with planted(*edits), tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as directory:
         os.dup2(silence, 1)
         os.dup2(silence, 2)
         try:
             with contextlib.suppress(SystemExit):
-                pytest.main([*OPTIONS, f"--basetemp={folder}/tests", f"tests/{test}"], [count])
+                pytest.main([*OPTIONS, f"--basetemp={directory}/tests", f"tests/{test}"], [count])
         finally:
             os.dup2(loud[0], 1)
             os.dup2(loud[1], 2)

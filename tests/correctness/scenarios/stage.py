@@ -86,7 +86,7 @@ class Stage:
             "log": self._log,
             "campaign": lambda words: self.play.campaign(words[0]),
             "tick": lambda words: self._tick(words[0], words[1:]),
-            "beat": lambda words: self.play.beat(words[0]),
+            "beat": lambda words: self.play.heartbeat(words[0]),
             "wait": lambda words: self.play.advance(float(words[0])),
             "run": lambda words: self.play.run(float(words[0])),
             "propose": self._propose,

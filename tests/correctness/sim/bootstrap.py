@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 
 from coordd.messages.bootstrap import FoundingAnswer, FoundingNote, FoundingQuestion
 from coordd.messages.peer import RequestVote
-from coordd.server.bootstrap.participant import FoundingTalk
+from coordd.server.bootstrap.participant import BootstrapTalk
 from coordd.server.members.server_discovery import misses_leader
-from coordd.storage.bootstrap import FoundingRecord
+from coordd.storage.bootstrap import BootstrapRecord
 from coordd.types import Configuration, Member, server_name
 from tests.correctness.sim.checkers.violation import check
 from tests.correctness.sim.randomness import Chance
@@ -19,7 +19,7 @@ from tests.correctness.sim.virtual.server import Server
 if TYPE_CHECKING:
     from tests.correctness.sim.world import World
 
-__all__ = ["Founding"]
+__all__ = ["Bootstrap"]
 
 EVERY = 0.5
 LATEST = 4.0
@@ -30,7 +30,7 @@ class KilledError(Exception):
     """A process ends in the middle of a write."""
 
 
-class Founding:
+class Bootstrap:
     """What `server/bootstrap/driver.py` is to the daemon."""
 
     def __init__(self, world: "World", members: tuple[Member, ...], chance: Chance) -> None:
@@ -38,9 +38,9 @@ class Founding:
         self._around = world.around
         self._members = {member.name: member for member in members}
         self._chance = chance
-        self._records = {name: FoundingRecord() for name in self._members}
+        self._records = {name: BootstrapRecord() for name in self._members}
         """On disk."""
-        self._talks: dict[tuple[str, int], FoundingTalk] = {}
+        self._talks: dict[tuple[str, int], BootstrapTalk] = {}
         """By name and life."""
         self.configuration: Configuration | None = None
         """The first that somebody has acted on."""
@@ -61,7 +61,7 @@ class Founding:
     def deliver(self, name: str, message: object) -> bool:
         """Take a message for this server. False: it is none of these."""
         server = self._world.servers.get(name)
-        if isinstance(message, RequestVote):  # as in `PeerSide`
+        if isinstance(message, RequestVote):  # as in `PeerHandler`
             return server is not None and server.up and server.node.configuration is None
         if not isinstance(message, FoundingNote) or server is None:
             return False
@@ -69,7 +69,7 @@ class Founding:
             self._guarded(server, lambda talk: self._hear(talk, name, message))
         return True
 
-    def _hear(self, talk: FoundingTalk, name: str, note: FoundingNote) -> list[tuple[str, FoundingQuestion]]:
+    def _hear(self, talk: BootstrapTalk, name: str, note: FoundingNote) -> list[tuple[str, FoundingQuestion]]:
         sender = server_name(note.sender)
         if not isinstance(note.message, FoundingQuestion):
             return talk.answered(sender, note.message)
@@ -80,7 +80,7 @@ class Founding:
     def _say(self, name: str, to: str, message: FoundingQuestion | FoundingAnswer) -> None:
         self._around.network.send(name, to, FoundingNote(self._members[name].id, message))
 
-    def _guarded(self, server: Server, step: Callable[[FoundingTalk], list[tuple[str, FoundingQuestion]]]) -> None:
+    def _guarded(self, server: Server, step: Callable[[BootstrapTalk], list[tuple[str, FoundingQuestion]]]) -> None:
         talk = self._talks.setdefault((server.name, server.life), self._new_talk(server))
         try:
             said = step(talk)
@@ -93,8 +93,8 @@ class Founding:
         if server.node.configuration is None and talk.configuration is not None:
             server.found(talk.configuration)
 
-    def _new_talk(self, server: Server) -> FoundingTalk:
-        def write(record: FoundingRecord) -> None:
+    def _new_talk(self, server: Server) -> BootstrapTalk:
+        def write(record: BootstrapRecord) -> None:
             is_killed = not self.calm and self._chance.happens(0.15)
             if not is_killed or self._chance.happens(0.5):
                 self._records[server.name] = record
@@ -102,7 +102,7 @@ class Founding:
             if is_killed:
                 raise KilledError
 
-        talk = FoundingTalk(
+        talk = BootstrapTalk(
             me=self._members[server.name],
             cluster_name="sim",
             names=list(self._members),

@@ -183,7 +183,7 @@ class Operator:
         for server in self._world.servers.values():
             recent = self._around.schedule.now - self._joining.get(server.name, -9.0) < 3.0
             wanted = (
-                recent or server.id in mentioned or self._world.founding(server) or self._world.emptied.waits(server)
+                recent or server.id in mentioned or self._world.bootstrap(server) or self._world.emptied.waits(server)
             )
             if wanted or not (server.up or server.refused):
                 continue

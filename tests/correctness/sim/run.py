@@ -15,7 +15,7 @@ from tests.correctness.sim.checkers.violation import Violation
 from tests.correctness.sim.emptied import SILENT_SECONDS
 from tests.correctness.sim.summary import Summary
 from tests.correctness.sim.virtual.environment import Options
-from tests.correctness.sim.world import World, memory_folder
+from tests.correctness.sim.world import World, memory_directory
 
 __all__ = ["Outcome", "replay_line", "run"]
 
@@ -41,8 +41,8 @@ def run(options: Options, trace_file: TextIO | None = None) -> Outcome:
     started = time.process_time()
     failure = report = ""
     silent = SILENT_SECONDS if options.admit else auto_join.SILENT_SECONDS
-    with memory_folder() as folder, _uncollected(), mock.patch.object(auto_join, "SILENT_SECONDS", silent):
-        world = World(options, folder, trace_file)
+    with memory_directory() as directory, _uncollected(), mock.patch.object(auto_join, "SILENT_SECONDS", silent):
+        world = World(options, directory, trace_file)
         try:
             world.run()
         except Violation as violation:

@@ -43,10 +43,10 @@ class Summary:
             "leader permille": counts["leader permille"] / max(1, self.runs),
         }
 
-    def shortfalls(self, least_speed: float = 0.0) -> list[str]:
+    def shortfalls(self, min_speed: float = 0.0) -> list[str]:
         """What happened too rarely or too slowly, and in a long series what never did."""
         never = [name for name, count in sorted(self.counts.items()) if not count and self.simulated >= LONG]
-        slow = [f"speed: {self.speed:.0f} x real time is less than {least_speed:g}"] if self.speed < least_speed else []
+        slow = [f"speed: {self.speed:.0f} x real time is less than {min_speed:g}"] if self.speed < min_speed else []
         return [
             f"{name}: {value:.2f} is not within {FLOORS[name][0]:g} .. {FLOORS[name][1]:g}"
             for name, value in self.measured().items()

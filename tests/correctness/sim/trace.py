@@ -21,10 +21,10 @@ KEPT = 60
 class Trace:
     """`say` costs next to nothing while no file is written."""
 
-    def __init__(self, file: TextIO | None = None, folder: str = "") -> None:
-        """`folder`: is not shown, as it has another name each time."""
+    def __init__(self, file: TextIO | None = None, directory: str = "") -> None:
+        """`directory`: is not shown, as it has another name each time."""
         self._file = file
-        self._folder = folder
+        self._directory = directory
         self._kept: deque[tuple[float, str, str, object]] = deque(maxlen=KEPT)
 
     def say(self, time: float, who: str, what: str, subject: object = None) -> None:
@@ -38,7 +38,7 @@ class Trace:
 
     def _line(self, moment: tuple[float, str, str, object]) -> str:
         line = _line(moment)
-        return line.replace(self._folder, "") if self._folder else line
+        return line.replace(self._directory, "") if self._directory else line
 
 
 def _line(moment: tuple[float, str, str, object]) -> str:

@@ -19,7 +19,7 @@ from coordd.messages.query import KvList, KvPairs
 from coordd.raft.membership import begin_promotion
 from coordd.raft.settings import RaftSettings
 from coordd.types import Configuration
-from tests.correctness.sim.bootstrap import Founding
+from tests.correctness.sim.bootstrap import Bootstrap
 from tests.correctness.sim.checkers.history import History
 from tests.correctness.sim.checkers.invariants import Invariants
 from tests.correctness.sim.checkers.ledger import majorities
@@ -40,7 +40,7 @@ from tests.correctness.sim.virtual.network import Conditions, Network
 from tests.correctness.sim.virtual.partitions import between
 from tests.correctness.sim.virtual.server import Answered, Server
 
-__all__ = ["World", "memory_folder"]
+__all__ = ["World", "memory_directory"]
 
 NEVER = 3600
 """Seconds between two scrubs that no run comes to."""
@@ -54,20 +54,20 @@ SAMPLE = 0.05
 
 
 @contextlib.contextmanager
-def memory_folder() -> Iterator[Path]:
+def memory_directory() -> Iterator[Path]:
     """A folder in memory-backed storage, or the usual temporary one; gone afterwards."""
     shared = Path("/dev/shm")
-    folder = Path(tempfile.mkdtemp(prefix="coordd-sim-", dir=shared if shared.is_dir() else None))
+    directory = Path(tempfile.mkdtemp(prefix="coordd-sim-", dir=shared if shared.is_dir() else None))
     try:
-        yield folder
+        yield directory
     finally:
-        shutil.rmtree(folder, ignore_errors=True)
+        shutil.rmtree(directory, ignore_errors=True)
 
 
 class World:
     """Everything of one run. `run` raises Violation, or the servers' own InvariantError."""
 
-    def __init__(self, options: Options, folder: Path, trace_file: TextIO | None = None) -> None:
+    def __init__(self, options: Options, directory: Path, trace_file: TextIO | None = None) -> None:
         chance = Chance(f"coordd/{options.seed}")
         schedule = Schedule()
         network = Network(schedule, chance.branch("network"), self._deliver, _conditions(chance.branch("links")))
@@ -82,8 +82,8 @@ class World:
             network,
             judge,
             Oracle(judge.ledger, lambda: schedule.now),
-            Trace(trace_file, str(folder)),
-            folder,
+            Trace(trace_file, str(directory)),
+            directory,
         )
         names = [f"s{number}" for number in range(1, options.servers + 3)]
         self.servers.update({name: Server(self.around, name, chance.branch(name)) for name in names})
@@ -110,7 +110,7 @@ class World:
         self.emptied = Emptied(self, chance.branch("emptied"))
         self._choose_minority(chance.branch("minority"))
         self.patience = PATIENCE + LONGEST_TIMER * self.around.tuning.raft.max_election_timeout
-        self._founded: Founding | None = None
+        self._bootstrapped: Bootstrap | None = None
         self._led = self._sampled = 0
         self._core: set[str] = set()
 
@@ -119,13 +119,13 @@ class World:
         if self.around.options.founding:
             return  # that needs all
         voters = len(self._founders)
-        most = (voters - 1) // 2
+        maximum = (voters - 1) // 2
         hosts = self._founders
         if self.operator.changes:
-            most, hosts = min(1, most), list(self.servers)
+            maximum, hosts = min(1, maximum), list(self.servers)
         if self.around.options.admit:
-            most = 0  # emptied disks are enough
-        for name in chance.sample(hosts, min(most, chance.choice([0, 1, 2, 2]))):
+            maximum = 0  # emptied disks are enough
+        for name in chance.sample(hosts, min(maximum, chance.choice([0, 1, 2, 2]))):
             self.servers[name].disk.condition.faulty = True
         for server in self.servers.values():
             server.on_death, server.on_office = self.faults.died, self._elected
@@ -143,7 +143,7 @@ class World:
         """The newest committed one."""
         ledger = self.around.invariants.ledger
         found = [(index, c) for (index, term), c in ledger.configurations.items() if self._committed(index, term)]
-        return max(found, key=lambda pair: pair[0])[1] if found else self._founding
+        return max(found, key=lambda pair: pair[0])[1] if found else self._bootstrap
 
     def configurations(self) -> list[Configuration]:
         """The newest committed one, and all behind it that some server still holds."""
@@ -165,7 +165,7 @@ class World:
         ids = {m.id for m in self.configuration().members}
         return [server for server in self.servers.values() if server.id in ids]
 
-    def founding(self, server: Server) -> bool:
+    def bootstrap(self, server: Server) -> bool:
         return server.name in self._founders and self.around.invariants.ledger.commit == 0
 
     def _targets(self) -> list[str]:
@@ -216,17 +216,17 @@ class World:
         ids = {name: server.format() for name, server in self.servers.items()}
         members = [member(ids[name], name, voter=True) for name in self._founders]
         members.sort(key=lambda m: m.id)
-        self._founding = Configuration("c" * 32, "sim", tuple(members))
+        self._bootstrap = Configuration("c" * 32, "sim", tuple(members))
         if self.around.options.founding:
-            self._founded = Founding(self, self._founding.members, self.around.chance.branch("founding"))
-            self._founded.begin()
+            self._bootstrapped = Bootstrap(self, self._bootstrap.members, self.around.chance.branch("founding"))
+            self._bootstrapped.begin()
             return
         for name in self._founders:
             self.servers[name].start()
-        self.servers[self._founders[0]].found(self._founding)
+        self.servers[self._founders[0]].found(self._bootstrap)
 
     def _deliver(self, receiver: str, message: object) -> None:
-        if self._founded is not None and self._founded.deliver(receiver, message):
+        if self._bootstrapped is not None and self._bootstrapped.deliver(receiver, message):
             return
         server = self.servers.get(receiver)
         if server is not None:
@@ -272,8 +272,8 @@ class World:
 
     def _choose_core(self, chance: Chance) -> set[str]:
         """Who may be in force keeps a majority of sound disks: leave out one after the other while that holds."""
-        if self._founded is not None:
-            self._founded.calm = True
+        if self._bootstrapped is not None:
+            self._bootstrapped.calm = True
             if self.around.invariants.ledger.commit == 0:
                 return set(self._founders)
         configurations = self.possible_configurations()

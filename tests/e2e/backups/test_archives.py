@@ -64,7 +64,7 @@ def test_a_state_saved_during_writes_is_that_of_its_index(cluster: ServerCluster
 
 def _restored(client: Client, archive: Archive) -> bool:
     try:
-        client.follow(restore(archive.meta.info, archive.portions()))
+        client.follow(restore(archive.meta.info, archive.chunks()))
     except (NotFoundError, *FOR_NOW):
         return False
     return True

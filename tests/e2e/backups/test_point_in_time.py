@@ -31,8 +31,8 @@ APART_SECONDS = 2.5
 """Twice what a server that stands still between two looks at its clocks can be wrong by unnoticed (`ClockSteps`)."""
 
 
-def backups(folder: Path) -> list[Path]:
-    return sorted(folder.glob("state-*.snap"))
+def backups(directory: Path) -> list[Path]:
+    return sorted(directory.glob("state-*.snap"))
 
 
 def keep_writing(cluster: ServerCluster, name: str, written: list[int], ended: threading.Event) -> None:
@@ -78,13 +78,15 @@ def ask(cluster: ServerCluster, *arguments: str) -> None:
 
 @pytest.mark.promised
 def test_the_state_of_a_moment_under_load_while_a_leader_dies(cluster: ServerCluster, tmp_path: Path) -> None:
-    folder, ended = tmp_path / "backups", threading.Event()
-    folder.mkdir()
+    directory, ended = tmp_path / "backups", threading.Event()
+    directory.mkdir()
     written = list[int]()
     writers = [threading.Thread(target=keep_writing, args=(cluster, name, written, ended)) for name in ("a", "b")]
-    with subprocess.Popen([*program("coordctl"), "backup", "follow", str(folder)], env=cluster.environment) as follower:
+    with subprocess.Popen(
+        [*program("coordctl"), "backup", "follow", str(directory)], env=cluster.environment
+    ) as follower:
         try:
-            wait_for(lambda: len(backups(folder)) == 1, "the first backup")
+            wait_for(lambda: len(backups(directory)) == 1, "the first backup")
             for writer in writers:
                 writer.start()
             go_on_writing(written)
@@ -94,24 +96,24 @@ def test_the_state_of_a_moment_under_load_while_a_leader_dies(cluster: ServerClu
                 between = mark_two(client)
             victim.start()
             go_on_writing(written)
-            ask(cluster, "backup", "save", "--keep", "9", str(folder))
-            wait_for(lambda: log_of(backups(folder)[-1]).exists(), "a log beside the second backup")
+            ask(cluster, "backup", "save", "--keep", "9", str(directory))
+            wait_for(lambda: log_of(backups(directory)[-1]).exists(), "a log beside the second backup")
         finally:
             ended.set()
             for writer in writers:
                 writer.join()
             follower.kill()
-    first, last = backups(folder)
+    first, last = backups(directory)
     begun, expected = (read(io.BytesIO(one.read_bytes()), io.BytesIO()) for one in (first, last))
     (work := tmp_path / "work").mkdir()
     found = state_at(Moment(index=expected.meta.index), first, begun, work, io.BytesIO())
-    assert list(found.portions()) == list(expected.portions())
+    assert list(found.chunks()) == list(expected.chunks())
     with (
         closing(Machine.open(str(work / "state.db"))) as rolled,
-        closing(load(tmp_path / "saved.db", expected.portions(others=True))) as saved,
+        closing(load(tmp_path / "saved.db", expected.chunks(others=True))) as saved,
     ):
         assert rolled.digests == saved.digests
-    ask(cluster, "backup", "restore", str(folder), "--at", between)
+    ask(cluster, "backup", "restore", str(directory), "--at", between)
     with cluster.client() as client:
         mark = client.kv_get("mark")
     assert mark is not None

@@ -49,13 +49,13 @@ def test_an_agent_that_joined_after_the_backup_comes_back(tmp_path: Path, way: s
             wait_for(is_there, "the service")
             run("backup", "restore", str(saved))
             if way != "its join token is in the state":
-                wait_for(lambda: agent.figures().get("token") == "denied", "the agent to be refused")
+                wait_for(lambda: agent.metrics().get("token") == "denied", "the agent to be refused")
                 agent.reload()
                 wait_for(lambda: any(f"to {file}" in event for event in agent.events("warning")), "what is to be done")
                 make_token()
                 if not by_join:
                     agent.reload()
             wait_for(is_there, "the service to be back")
-            wait_for(lambda: agent.figures().get("token") == "valid", "a valid token")
+            wait_for(lambda: agent.metrics().get("token") == "valid", "a valid token")
         finally:
             agent.kill()

@@ -47,7 +47,7 @@ def pair(tmp_path: Path) -> Iterator[tuple[Cluster, Cluster]]:
 
 def there(client: Client, datacenter: str, key: str = "a") -> bytes | None:
     """The value of a key there."""
-    found = client.ask(request_types.elsewhere(datacenter, request_types.kv_get(key, "default")))
+    found = client.ask(request_types.remote(datacenter, request_types.kv_get(key, "default")))
     return None if found is None else found.value
 
 
@@ -78,17 +78,17 @@ def processes(cluster: Cluster) -> list[int]:
 @pytest.mark.promised
 def test_two_clusters_join_by_one_file_and_ask_each_other(pair: tuple[Cluster, Cluster]) -> None:
     one, other = pair
-    with one.client(timeout=PATIENCE) as here, other.client(timeout=PATIENCE) as elsewhere:
-        elsewhere.kv_put("a", "of dc2")
+    with one.client(timeout=PATIENCE) as here, other.client(timeout=PATIENCE) as remote:
+        remote.kv_put("a", "of dc2")
         soon(lambda: there(here, "dc2"), b"of dc2")
-        here.ask(request_types.elsewhere("dc2", request_types.write(KvPut("b", b"from dc1"))))
-        assert there(elsewhere, "dc1") is None
-        found = elsewhere.kv_get("b")
+        here.ask(request_types.remote("dc2", request_types.write(KvPut("b", b"from dc1"))))
+        assert there(remote, "dc1") is None
+        found = remote.kv_get("b")
         assert found is not None
         assert found.value == b"from dc1"
         wait_for(
             lambda: all(
-                row.up and row.round_trip_us for client in (here, elsewhere) for row in datacenters(client).joined
+                row.up and row.round_trip_us for client in (here, remote) for row in datacenters(client).joined
             ),
             "round trips at both ends",
         )
@@ -104,11 +104,11 @@ def datacenters(client: Client) -> Datacenters:
 
 def test_a_cut_line_ends_requests_at_once_and_costs_nothing_here(pair: tuple[Cluster, Cluster]) -> None:
     one, other = pair
-    with one.client(timeout=PATIENCE) as here, other.client(timeout=PATIENCE) as elsewhere:
-        elsewhere.kv_put("a", "1")
+    with one.client(timeout=PATIENCE) as here, other.client(timeout=PATIENCE) as remote:
+        remote.kv_put("a", "1")
         soon(lambda: there(here, "dc2"), b"1")
-        waiting = here.start(request_types.elsewhere("dc2", request_types.read(KvGet("a"), index=1 << 40, wait=50)))
-        other.servers[0].cut()
+        waiting = here.start(request_types.remote("dc2", request_types.read(KvGet("a"), index=1 << 40, wait=50)))
+        other.servers[0].partition()
         with pytest.raises((NoPathError, OutcomeUnknownError)):
             waiting.result(timeout=PATIENCE)
         with pytest.raises(NoPathError, match=r"^No path to datacenter$"):
@@ -120,8 +120,8 @@ def test_a_cut_line_ends_requests_at_once_and_costs_nothing_here(pair: tuple[Clu
 
 def test_a_gateway_that_is_killed_comes_back_and_ends_with_its_server(pair: tuple[Cluster, Cluster]) -> None:
     one, other = pair
-    with one.client(timeout=PATIENCE) as here, other.client(timeout=PATIENCE) as elsewhere:
-        elsewhere.kv_put("a", "1")
+    with one.client(timeout=PATIENCE) as here, other.client(timeout=PATIENCE) as remote:
+        remote.kv_put("a", "1")
         soon(lambda: there(here, "dc2"), b"1")
         (gateway,) = processes(one)
         subprocess.run(["kill", "-9", str(gateway)], check=True)
@@ -198,13 +198,13 @@ def test_who_may_give_no_rights_joins_nobody(tmp_path: Path) -> None:
 def test_a_client_of_the_other_datacenter_has_keys_and_locks_there(pair: tuple[Cluster, Cluster]) -> None:
     one, other = pair
     with (
-        Client(one.addresses, datacenter="dc2", timeout=PATIENCE) as distant,
+        Client(one.addresses, datacenter="dc2", timeout=PATIENCE) as remote,
         other.client(timeout=PATIENCE) as elsewhere,
         one.client(timeout=PATIENCE) as here,
     ):
-        soon(lambda: distant.kv_put("a", "1") and b"", b"")
-        with distant.lock("nightly", ttl=30) as lock:
-            distant.kv_put("a", "2", fence=lock.fence)
+        soon(lambda: remote.kv_put("a", "1") and b"", b"")
+        with remote.lock("nightly", ttl=30) as lock:
+            remote.kv_put("a", "2", fence=lock.fence)
             with pytest.raises(LockTakenError):
                 elsewhere.lock("nightly", wait=0.2).acquire()
         with elsewhere.lock("nightly", wait=PATIENCE):
@@ -216,12 +216,12 @@ def test_a_client_of_the_other_datacenter_has_keys_and_locks_there(pair: tuple[C
 
 def test_a_waiting_read_ends_with_the_change_there(pair: tuple[Cluster, Cluster]) -> None:
     one, other = pair
-    with one.client(timeout=PATIENCE) as here, other.client(timeout=PATIENCE) as elsewhere:
-        index = elsewhere.kv_put("a", "1").index
+    with one.client(timeout=PATIENCE) as here, other.client(timeout=PATIENCE) as remote:
+        index = remote.kv_put("a", "1").index
         soon(lambda: there(here, "dc2"), b"1")
-        waiting = here.start(request_types.elsewhere("dc2", request_types.read(KvGet("a"), index=index, wait=50)))
+        waiting = here.start(request_types.remote("dc2", request_types.read(KvGet("a"), index=index, wait=50)))
         time.sleep(0.2)
-        elsewhere.kv_put("a", "2")
+        remote.kv_put("a", "2")
         found = waiting.result(timeout=PATIENCE)
         assert isinstance(found, ReadResult)
         assert isinstance(found.value, KvPairs)
@@ -232,16 +232,16 @@ def test_who_waits_for_much_leaves_the_line_to_others_and_what_he_waits_for_ends
     pair: tuple[Cluster, Cluster],
 ) -> None:
     one, other = pair
-    with one.client(timeout=PATIENCE) as here, other.client(timeout=PATIENCE) as elsewhere:
+    with one.client(timeout=PATIENCE) as here, other.client(timeout=PATIENCE) as remote:
 
         def watches() -> int:
-            return int(request_types.expect(elsewhere.request(InfoRequest()), Info).figures["watches"])
+            return int(request_types.expect(remote.request(InfoRequest()), Info).figures["watches"])
 
-        elsewhere.kv_put("a", "1")
+        remote.kv_put("a", "1")
         soon(lambda: there(here, "dc2"), b"1")
         before = watches()
-        waiting = request_types.elsewhere(
-            "dc2", request_types.read(KvGet("a"), index=elsewhere.read(KvGet("a")).index, wait=600)
+        waiting = request_types.remote(
+            "dc2", request_types.read(KvGet("a"), index=remote.read(KvGet("a")).index, wait=600)
         )
         with one.client(timeout=PATIENCE) as greedy:
             begun = [greedy.start(waiting) for _ in range(600)]
@@ -262,15 +262,15 @@ def test_a_service_there_is_known_while_the_line_is_cut_and_after_a_restart(pair
         except (NoPathError, OutcomeUnknownError):
             return None
 
-    with one.client(timeout=PATIENCE) as here, other.client(timeout=PATIENCE) as elsewhere:
-        elsewhere.write(Register("n1", "10.0.0.1", services=(ServiceDefinition("web1", "web"),)))
+    with one.client(timeout=PATIENCE) as here, other.client(timeout=PATIENCE) as remote:
+        remote.write(Register("n1", "10.0.0.1", services=(ServiceDefinition("web1", "web"),)))
         found = wait_for(lambda: health(here), "an answer")
         assert isinstance(found.value, Health)
         assert found.value.entries[0].service.service.id == "web1"
-        other.servers[0].cut()
+        other.servers[0].partition()
         cut = wait_for(lambda: (now := health(here)) and now.age_ms and now, "an age")
         assert cut.value == found.value
-        wait_for(lambda: any(one.servers[0].folder.rglob("elsewhere.cache")), "a file of copies")
+        wait_for(lambda: any(one.servers[0].directory.rglob("elsewhere.cache")), "a file of copies")
         one.servers[0].kill()
         one.servers[0].start()
         again = wait_for(lambda: health(here), "an answer after the restart")
@@ -285,9 +285,9 @@ def test_a_template_has_the_last_value_from_there_while_the_line_is_cut(
     source, made = tmp_path / "in.ctmpl", tmp_path / "made"
     source.write_text('{{ key "a@dc2" }} {{ key "a@dc1" }}')
     command = [*program("coordctl"), "template", "--consul", f"{source}:{made}"]
-    with one.client(timeout=PATIENCE) as here, other.client(timeout=PATIENCE) as elsewhere:
+    with one.client(timeout=PATIENCE) as here, other.client(timeout=PATIENCE) as remote:
         here.kv_put("a", "here")
-        elsewhere.kv_put("a", "there")
+        remote.kv_put("a", "there")
 
         def shows(text: str) -> None:
             wait_for(lambda: made.exists() and made.read_text() == text, text)
@@ -295,13 +295,13 @@ def test_a_template_has_the_last_value_from_there_while_the_line_is_cut(
         with subprocess.Popen(command, env=one.environment) as template:
             try:
                 shows("there here")
-                elsewhere.kv_put("a", "changed")
+                remote.kv_put("a", "changed")
                 shows("changed here")
-                other.servers[0].cut()
+                other.servers[0].partition()
                 here.kv_put("a", "goes on")
                 shows("changed goes on")
                 other.servers[0].mend()
-                elsewhere.kv_put("a", "back")
+                remote.kv_put("a", "back")
                 shows("back goes on")
             finally:
                 template.terminate()
@@ -327,9 +327,9 @@ def test_a_template_waits_for_a_path_and_ends_without_one_if_it_runs_once(
 class Site(ServerCluster):
     """One server, whose addresses the test changes."""
 
-    def __init__(self, folder: Path, name: str) -> None:
+    def __init__(self, directory: Path, name: str) -> None:
         self.name = name
-        super().__init__(folder, count=1)
+        super().__init__(directory, count=1)
 
     def move(self) -> None:
         """As a container that is made anew after a power cut."""

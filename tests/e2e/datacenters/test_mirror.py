@@ -74,7 +74,7 @@ def test_a_prefix_is_followed_through_a_cut_and_kills_at_both_ends(pair: tuple[C
         assert "write there" in coordctl(other, "kv", "put", "app/1", "x", code=1)
         writer = Writer(client)
         writer.start()
-        one.servers[0].cut()
+        one.servers[0].partition()
         one.servers[0].mend()
         other.servers[0].kill()
         other.servers[0].start()

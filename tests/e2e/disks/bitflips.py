@@ -101,10 +101,10 @@ class Campaign:
             when, injury = ("sent", self._flipped_source) if number % 2 else ("arrived", self._flipped_arrival)
             self._try("snapshot", when, partial(self._patient.hurt_stopped, injury))
 
-    def _flipped(self, kind: str, looked_at: Path, folder: Path) -> str:
+    def _flipped(self, kind: str, looked_at: Path, directory: Path) -> str:
         """`looked_at` is the folder, or a copy that stands still."""
         [path] = looked_at.glob(KINDS[kind])
-        return self._flip_one(path, folder / path.relative_to(looked_at))
+        return self._flip_one(path, directory / path.relative_to(looked_at))
 
     def _flip_one(self, looked_at: Path, path: Path) -> str:
         ranges = allocated(looked_at)
@@ -114,20 +114,20 @@ class Campaign:
         flip(path, offset, bit)
         return f"{path.name} byte {offset} bit {bit}"
 
-    def _flipped_arrival(self, folder: Path) -> str:
-        [path] = folder.glob("data/incoming-*.part")
+    def _flipped_arrival(self, directory: Path) -> str:
+        [path] = directory.glob("data/incoming-*.part")
         return self._flip_one(path, path)
 
-    def _flipped_source(self, folder: Path) -> str:
+    def _flipped_source(self, directory: Path) -> str:
         """The leader has kept the file since the trial before, or builds one for a first, unhurt start of the victim."""
         patient = self._patient
         sender = patient.cluster.leader()
         if not list(sender.data.glob("snapshot-*.db")):
             patient.victim.start()
-            wait_for(lambda: patient.figure("snapshots_installed") > 0, "a snapshot to be installed")
+            wait_for(lambda: patient.metric("snapshots_installed") > 0, "a snapshot to be installed")
             patient.restore()
             sender = patient.cluster.leader()
-        for part in folder.glob("data/incoming-*.part"):
+        for part in directory.glob("data/incoming-*.part"):
             part.unlink()
         paths = list(sender.data.glob("snapshot-*.db"))
         if not paths:
@@ -156,16 +156,16 @@ class Campaign:
 
 
 @contextmanager
-def snapshot_patient(folder: Path, chance: random.Random) -> Iterator[Patient]:
+def snapshot_patient(directory: Path, chance: random.Random) -> Iterator[Patient]:
     """Its victim was away for long, and was killed while a snapshot arrived."""
-    with Patient.founded(folder, _SNAPSHOTS, renewing=False) as patient:
-        behind = patient.figure("last_index")
+    with Patient.bootstrapped(directory, _SNAPSHOTS, renewing=False) as patient:
+        behind = patient.metric("last_index")
         patient.victim.kill()
 
         def cut() -> bool:
             patient.noise(60)
-            figures = [patient.cluster.info(server) for server in patient.others]
-            return all(each is not None and int(each["base_index"]) > behind for each in figures)
+            metrics = [patient.cluster.info(server) for server in patient.others]
+            return all(each is not None and int(each["base_index"]) > behind for each in metrics)
 
         wait_for(cut, "logs cut behind what the victim has")
         patient.victim.start(preload=[_CUT_OFF.format(chunks=chance.randrange(5, 40))])
@@ -185,14 +185,16 @@ def main() -> None:
     seed = options.seed if options.seed is not None else random.SystemRandom().getrandbits(32)
     print(f"seed {seed}", flush=True)
     chance = random.Random(seed)
-    with tempfile.TemporaryDirectory(dir=options.folder) as folder:
+    with tempfile.TemporaryDirectory(dir=options.folder) as directory:
         sys.exit(
-            _control(Path(folder), chance, options.flips) if options.control else _main(Path(folder), chance, options)
+            _control(Path(directory), chance, options.flips)
+            if options.control
+            else _main(Path(directory), chance, options)
         )
 
 
-def _control(folder: Path, chance: random.Random, flips: int) -> int:
-    with Patient.founded(folder / "files", SETTINGS, [UNCHECKED]) as patient:
+def _control(directory: Path, chance: random.Random, flips: int) -> int:
+    with Patient.bootstrapped(directory / "files", SETTINGS, [UNCHECKED]) as patient:
         patient.keep()
         campaign = Campaign(patient, chance, _told)
         campaign.flip("state", flips)
@@ -200,17 +202,17 @@ def _control(folder: Path, chance: random.Random, flips: int) -> int:
     return int(not campaign.wrong)
 
 
-def _main(folder: Path, chance: random.Random, options: argparse.Namespace) -> int:
+def _main(directory: Path, chance: random.Random, options: argparse.Namespace) -> int:
     faults = 0
     if kinds := [kind for kind in options.only if kind != "snapshot"]:
-        with Patient.founded(folder / "files", SETTINGS) as patient:
+        with Patient.bootstrapped(directory / "files", SETTINGS) as patient:
             patient.keep()
             campaign = Campaign(patient, chance, _told)
             for kind in kinds:
                 campaign.flip(kind, options.flips)
             faults += _closed(campaign, patient)
     if "snapshot" in options.only:
-        with snapshot_patient(folder / "snapshots", chance) as patient:
+        with snapshot_patient(directory / "snapshots", chance) as patient:
             campaign = Campaign(patient, chance, _told)
             campaign.flip_snapshots(options.flips)
             faults += _closed(campaign, patient)

@@ -23,9 +23,9 @@ _BYTES = 512 * 1024 * 1024
 class LoopDisk:
     """Mounted while in its `with`."""
 
-    def __init__(self, folder: Path) -> None:
-        self._image = folder / "disk.img"
-        self.path = folder / "disk"
+    def __init__(self, directory: Path) -> None:
+        self._image = directory / "disk.img"
+        self.path = directory / "disk"
         self._mounts = contextlib.ExitStack()
 
     def __enter__(self) -> Self:

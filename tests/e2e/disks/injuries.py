@@ -95,16 +95,16 @@ class Patient:
         self.outdated = False
         """What is kept is of no use any more."""
         self._preload = preload
-        self._pristine = cluster.folder / "pristine"
+        self._pristine = cluster.directory / "pristine"
         self._noise = 0
 
     @classmethod
     @contextmanager
-    def founded(
-        cls, folder: Path, settings: str, preload: list[str] | None = None, renewing: bool = True
+    def bootstrapped(
+        cls, directory: Path, settings: str, preload: list[str] | None = None, renewing: bool = True
     ) -> "Iterator[Patient]":
         """`preload`: for the victim's process, see `ServerProcess.start`. `renewing`: what is kept must not lag too far."""
-        with ServerCluster(folder, extra=settings) as cluster:
+        with ServerCluster(directory, extra=settings) as cluster:
             cluster.bootstrap()
             patient = cls(cluster, preload or [], renewing)
             patient.write_known()
@@ -128,7 +128,7 @@ class Patient:
             for number in range(0, KEYS, 10):
                 client.kv_put(f"{KNOWN}{number:04}", value_of(LIVES[-1], number))
             self.known = {pair.key: pair for pair in client.kv_list(KNOWN, consistency="consistent")}
-        self.target = max(int(figures["applied_index"]) for figures in self.cluster.converged())
+        self.target = max(int(metrics["applied_index"]) for metrics in self.cluster.converged())
         wait_for(self._has_state_log, "the state to be committed")
 
     def _has_state_log(self) -> bool:
@@ -145,11 +145,11 @@ class Patient:
         """Wait until all that was written is in the file of the victim's state. One checkpoint may have begun before; each needs
         something new to be worth it."""
         self.cluster.converged()
-        before = self.figure("checkpoints")
+        before = self.metric("checkpoints")
 
         def done() -> bool:
             self.noise(1)
-            return self.figure("checkpoints") > before + 1
+            return self.metric("checkpoints") > before + 1
 
         wait_for(done, "a checkpoint")
 
@@ -167,7 +167,7 @@ class Patient:
 
                 wait_for(put, "a write")
 
-    def figure(self, name: str) -> int:
+    def metric(self, name: str) -> int:
         return int(wait_for(lambda: self.cluster.info(self.victim), "figures of the victim")[name])
 
     # --- the victim's files -------------------------------------------------------------------------------------------
@@ -177,7 +177,7 @@ class Patient:
         self.victim.kill()
         shutil.rmtree(self._pristine, ignore_errors=True)
         shutil.copytree(self.victim.data, self._pristine)
-        shutil.copy2(self.victim.folder / "key", self._pristine.with_name("pristine-key"))
+        shutil.copy2(self.victim.directory / "key", self._pristine.with_name("pristine-key"))
 
     def restore(self) -> None:
         """The victim is stopped, and whole.
@@ -187,7 +187,7 @@ class Patient:
         """
         self._hand_over(self.others[0])
         self.victim.kill()
-        cut = max(int(figures["base_index"]) for figures in self.cluster.converged())
+        cut = max(int(metrics["base_index"]) for metrics in self.cluster.converged())
         if self._renewing and (self.outdated or cut > self.target):
             self._renew()
         self._put_back()
@@ -207,13 +207,13 @@ class Patient:
     def _put_back(self) -> None:
         shutil.rmtree(self.victim.data)
         shutil.copytree(self._pristine, self.victim.data)
-        shutil.copy2(self._pristine.with_name("pristine-key"), self.victim.folder / "key")
+        shutil.copy2(self._pristine.with_name("pristine-key"), self.victim.directory / "key")
 
     # --- trials -------------------------------------------------------------------------------------------------------
 
     def hurt_stopped(self, injury: Injury) -> Verdict:
         self.restore()
-        how = injury(self.victim.folder)
+        how = injury(self.victim.directory)
         since = len(self.victim.log)
         self.victim.start(preload=self._preload)
         return self.judged(since, how)
@@ -230,8 +230,8 @@ class Patient:
         self.cluster.converged()
         with tempfile.TemporaryDirectory() as aside:
             copy = Path(aside) / "copy"
-            shutil.copytree(self.victim.folder, copy)
-            how = injury(copy, self.victim.folder)
+            shutil.copytree(self.victim.directory, copy)
+            how = injury(copy, self.victim.directory)
         self.noise(10)
         first = self.judged(since, how)
         if first.outcome not in ("harmless", "refilled"):
@@ -295,7 +295,7 @@ class Patient:
             raise EndedError
         return [found[number] for number in numbers]
 
-    def _figures(self, line: Straight) -> dict[str, Any] | None:
+    def _metrics(self, line: Straight) -> dict[str, Any] | None:
         """None while it refuses to say anything, since its state is lost."""
         [info] = self._answers(line, [InfoRequest()])
         return dict(info.figures) if isinstance(info, Info) else None
@@ -304,8 +304,8 @@ class Patient:
         """It holds all that is known, and follows or leads."""
         deadline = time.monotonic() + PATIENCE
         while time.monotonic() < deadline:
-            figures = self._figures(line)
-            if figures and figures["applied_index"] >= self.target and figures["leader"] and not figures["refilling"]:
+            metrics = self._metrics(line)
+            if metrics and metrics["applied_index"] >= self.target and metrics["leader"] and not metrics["refilling"]:
                 return True
             time.sleep(0.02)
         return False
@@ -340,8 +340,8 @@ class Patient:
     def _lead(self, line: Straight) -> bool:
         deadline = time.monotonic() + PATIENCE
         while time.monotonic() < deadline:
-            figures = self._figures(line)
-            if figures and figures["role"] == "leader" and figures["lease"]:
+            metrics = self._metrics(line)
+            if metrics and metrics["role"] == "leader" and metrics["lease"]:
                 return True
             self._hand_over(self.victim)
             time.sleep(0.05)

@@ -18,9 +18,9 @@ _BYTES = 4096
 _COUNT_AT = 4088
 
 
-def build(folder: Path) -> Path:
+def build(directory: Path) -> Path:
     """The library, compiled."""
-    library = folder / "shim.so"
+    library = directory / "shim.so"
     warnings = ["-Wall", "-Wextra", "-Werror"]
     subprocess.run(["gcc", "-shared", "-fPIC", "-O1", *warnings, "-o", str(library), str(_SOURCE), "-ldl"], check=True)
     return library

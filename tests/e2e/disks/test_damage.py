@@ -13,7 +13,7 @@ import pytest
 from coordd.storage.resync import KEPT
 from coordd.storage.snapshot_store import EVIDENCE
 from tests.e2e.cluster import FOR_NOW, PATIENCE, ServerCluster, ServerProcess, await_log, wait_for
-from tests.e2e.members.test_snapshots import cut_behind, figure, fill, state_file
+from tests.e2e.members.test_snapshots import cut_behind, fill, metric, state_file
 
 SMALL = """
 [raft]
@@ -83,9 +83,9 @@ def test_a_state_damaged_while_its_server_was_down(small: ServerCluster, which: 
     into_file(path)
     flip(path, b"early7" * 10)
     victim.start()
-    wait_for(lambda: figure(small, victim, "snapshots_installed") > 0, "another state")
+    wait_for(lambda: metric(small, victim, "snapshots_installed") > 0, "another state")
     await_log(victim, "state damaged")
-    assert figure(small, victim, "state_damaged_at_start") == 1
+    assert metric(small, victim, "state_damaged_at_start") == 1
     assert (victim.data / EVIDENCE).exists()
     assert state_file(victim) != path
     holds_what_was_written(small, victim)
@@ -93,9 +93,9 @@ def test_a_state_damaged_while_its_server_was_down(small: ServerCluster, which: 
     assert len({each["state_digest"] for each in small.converged()}) == 1
     assert victim.stop() == 0
     victim.start()
-    wait_for(lambda: figure(small, victim, "applied_index") > KEYS, "the server to be back")
-    assert figure(small, victim, "states_lost") == 0
-    assert figure(small, victim, "state_damaged_at_start") == 0
+    wait_for(lambda: metric(small, victim, "applied_index") > KEYS, "the server to be back")
+    assert metric(small, victim, "states_lost") == 0
+    assert metric(small, victim, "state_damaged_at_start") == 0
     holds_what_was_written(small, victim)
 
 
@@ -106,8 +106,8 @@ def test_a_state_that_is_gone(small: ServerCluster) -> None:
     for beside in victim.data.glob(f"{path.name}*"):
         beside.unlink()
     victim.start()
-    wait_for(lambda: figure(small, victim, "snapshots_installed") > 0, "another state")
-    assert figure(small, victim, "state_damaged_at_start") == 1
+    wait_for(lambda: metric(small, victim, "snapshots_installed") > 0, "another state")
+    assert metric(small, victim, "state_damaged_at_start") == 1
     holds_what_was_written(small, victim)
 
 
@@ -122,7 +122,7 @@ def test_a_damaged_state_is_made_anew_from_a_log_that_is_whole(tmp_path: Path) -
         flip(state_file(victim), b"early7" * 10)
         victim.start()
         holds_what_was_written(cluster, victim, replays=True)
-        assert figure(cluster, victim, "snapshots_installed") == 0
+        assert metric(cluster, victim, "snapshots_installed") == 0
         assert len({each["state_digest"] for each in cluster.converged()}) == 1
 
 
@@ -139,7 +139,7 @@ def test_a_damaged_log_is_refilled_on_an_operators_order(small: ServerCluster) -
     assert done.returncode == 0, done.stderr
     assert str(victim.data / KEPT) in done.stdout
     victim.start()
-    wait_for(lambda: figure(small, victim, "snapshots_installed") > 0, "log and state")
+    wait_for(lambda: metric(small, victim, "snapshots_installed") > 0, "log and state")
     wait_for(lambda: (small.info(victim) or {}).get("refilling") is False, "all promises to be kept")
     fill(small, "later", 10)
     assert len({each["state_digest"] for each in small.converged()}) == 1
@@ -191,7 +191,7 @@ def test_a_state_damaged_while_its_server_runs(tmp_path: Path, which: str, where
             return found()
 
         wait_for(damaged, "damage that stays")
-        wait_for(lambda: figure(cluster, victim, "snapshots_installed") > 0, "another state")
+        wait_for(lambda: metric(cluster, victim, "snapshots_installed") > 0, "another state")
         await_log(victim, "state lost")
         holds_what_was_written(cluster, victim)
         fill(cluster, "later", 10)
@@ -225,15 +225,15 @@ def test_scrubbing_and_comparing_find_nothing_where_nothing_is_wrong(tmp_path: P
         cluster.bootstrap()
         fill(cluster, "early", KEYS)
         for server in cluster.servers:
-            wait_for(lambda server=server: figure(cluster, server, "scrubs") > 1, "two scrubs")  # type: ignore[misc]
+            wait_for(lambda server=server: metric(cluster, server, "scrubs") > 1, "two scrubs")  # type: ignore[misc]
 
             def compared(server: ServerProcess = server) -> bool:
                 """One comes to nothing if the leader changes."""
                 fill(cluster, "more", 16)
-                return figure(cluster, server, "digests_compared") > 2
+                return metric(cluster, server, "digests_compared") > 2
 
             wait_for(compared, "comparisons")
-            assert figure(cluster, server, "digests_differed") == figure(cluster, server, "states_lost") == 0
+            assert metric(cluster, server, "digests_differed") == metric(cluster, server, "states_lost") == 0
 
 
 FAULTY_MEMORY = (
@@ -255,10 +255,10 @@ def test_a_state_that_most_servers_contradict_is_replaced(tmp_path: Path) -> Non
 
         def replaced() -> bool:
             fill(cluster, "more", 20)
-            return "states differ" in victim.log and figure(cluster, victim, "snapshots_installed") > 0
+            return "states differ" in victim.log and metric(cluster, victim, "snapshots_installed") > 0
 
         wait_for(replaced, "another state")
         await_log(victim, "state lost")
         holds_what_was_written(cluster, victim)
         assert len({each["state_digest"] for each in cluster.converged()}) == 1
-        assert all(figure(cluster, server, "states_lost") == 0 for server in cluster.servers if server is not victim)
+        assert all(metric(cluster, server, "states_lost") == 0 for server in cluster.servers if server is not victim)

@@ -47,7 +47,7 @@ class Faulty:
         self._tests = 0
         self._shims: dict[str, Shim] = {}
         for server in cluster.servers:
-            self._shims[server.name] = Shim(library, server.folder / "rule")
+            self._shims[server.name] = Shim(library, server.directory / "rule")
             server.environment = self._shims[server.name].environment
 
     def shim(self, server: ServerProcess) -> Shim:
@@ -74,8 +74,8 @@ class Faulty:
         finally:
             writers.stop()
         books = writers.finish()
-        figures = self.cluster.converged()
-        assert len({each["state_digest"] for each in figures}) == 1
+        metrics = self.cluster.converged()
+        assert len({each["state_digest"] for each in metrics}) == 1
         with self.cluster.client(timeout=30.0) as client:
             assert not violations(books, client.kv_list(prefix, consistency="consistent"))
 

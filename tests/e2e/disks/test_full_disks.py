@@ -30,9 +30,9 @@ CONSISTENCIES: tuple[Consistency, ...] = ("stale", "default", "consistent")
 
 
 @contextmanager
-def small_disks(folder: Path, count: int, mib: int = 64) -> Iterator[ServerCluster]:
+def small_disks(directory: Path, count: int, mib: int = 64) -> Iterator[ServerCluster]:
     """A cluster, founded, with so much for each server's data, and the sizes that servers choose by themselves."""
-    with ServerCluster(folder / "cluster", count, "[storage]\nreserve_mib = 64") as cluster:
+    with ServerCluster(directory / "cluster", count, "[storage]\nreserve_mib = 64") as cluster:
         try:
             for server in cluster.servers:
                 server.data.mkdir(mode=0o700)
@@ -70,8 +70,8 @@ def read(cluster: ServerCluster, server: ServerProcess, consistency: Consistency
 
 def judge(cluster: ServerCluster, writers: Writers) -> None:
     books = writers.finish()
-    figures = cluster.converged()
-    assert len({each["state_digest"] for each in figures}) == 1
+    metrics = cluster.converged()
+    assert len({each["state_digest"] for each in metrics}) == 1
     with cluster.client(timeout=30.0) as client:
         pairs = [pair for pair in client.kv_list(consistency="consistent") if pair.key not in ("known", "big")]
     assert not violations(books, pairs)

@@ -52,7 +52,7 @@ def chance() -> random.Random:
 
 @pytest.fixture(scope="module")
 def patient(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Patient]:
-    with Patient.founded(tmp_path_factory.mktemp("injuries") / "cluster", SETTINGS) as patient:
+    with Patient.bootstrapped(tmp_path_factory.mktemp("injuries") / "cluster", SETTINGS) as patient:
         patient.keep()
         yield patient
 
@@ -80,14 +80,14 @@ def test_bits_flip_in_a_snapshot_and_nothing_wrong_is_told(chance: random.Random
 def test_a_flip_is_told_where_nothing_is_checked(tmp_path: Path) -> None:
     """The digest of the state's rows is planted off: what the disk made of them is served."""
 
-    def flip_a_value(folder: Path) -> str:
+    def flip_a_value(directory: Path) -> str:
         """In the file itself, once nothing in the write-ahead log hides it."""
-        [path] = folder.glob(KINDS["state"])
+        [path] = directory.glob(KINDS["state"])
         into_file(path)
         damage(path, value_of("new", 5))
         return path.name
 
-    with Patient.founded(tmp_path / "cluster", SETTINGS, [UNCHECKED]) as patient:
+    with Patient.bootstrapped(tmp_path / "cluster", SETTINGS, [UNCHECKED]) as patient:
         patient.keep()
         assert patient.hurt_stopped(flip_a_value).outcome == "wrong"
 
@@ -137,8 +137,8 @@ def test_a_file_cut_short(patient: Patient, chance: random.Random, kind: str) ->
     campaign = Campaign(patient, chance)
     for length in (0, -1, *[None] * CUTOFFS):
 
-        def cut(folder: Path, length: int | None = length) -> str:
-            [path] = folder.glob(KINDS[kind])
+        def cut(directory: Path, length: int | None = length) -> str:
+            [path] = directory.glob(KINDS[kind])
             size = path.stat().st_size
             if not size:
                 return f"{path.name} is empty"

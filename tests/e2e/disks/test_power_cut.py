@@ -33,9 +33,9 @@ pytestmark = pytest.mark.needs("mounts", "mkfs.ext4")
 
 
 @contextmanager
-def cluster_on(disk: LoopDisk, folder: Path, preload: list[str] | None = None) -> Iterator[ServerCluster]:
+def cluster_on(disk: LoopDisk, directory: Path, preload: list[str] | None = None) -> Iterator[ServerCluster]:
     """All data folders lie on that disk; keys and logs do not."""
-    with ServerCluster(folder / "cluster") as cluster:
+    with ServerCluster(directory / "cluster") as cluster:
         for server in cluster.servers:
             (disk.path / server.name).mkdir(mode=0o700)
             server.data.symlink_to(disk.path / server.name)
@@ -55,11 +55,11 @@ def cut(disk: LoopDisk, cluster: ServerCluster) -> None:
     disk.mount()
 
 
-def forgetful(cluster: ServerCluster, folder: Path) -> list[str]:
+def forgetful(cluster: ServerCluster, directory: Path) -> list[str]:
     """Servers whose log lacks what their high-water mark says they acknowledged."""
     found = []
     for server in cluster.servers:
-        copy = folder / f"look-{server.name}"
+        copy = directory / f"look-{server.name}"
         shutil.copytree(server.data, copy)
         store = LogStore.open(copy, server.name)
         recovered = store.recover()

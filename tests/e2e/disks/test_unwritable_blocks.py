@@ -38,9 +38,9 @@ STATE = "state-0-" + "0" * 32 + ".db"
 class Disk(LoopDisk):
     """Its image is held in memory, where blocks that are taken away can't be had again before `mend`."""
 
-    def __init__(self, folder: Path) -> None:
-        super().__init__(folder)
-        self._memory = folder / "memory"
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory)
+        self._memory = directory / "memory"
         self._image = self._memory / "image"
         self._rest = self._memory / "rest"
         self.data = self.path / "data"

@@ -18,8 +18,8 @@ SECRET = "0123456789abcdef" * 4
 class GroupCluster(ServerCluster):
     """Servers whose next ports, ten and twenty above their own, are free too."""
 
-    def __init__(self, folder: Path, count: int = 3, extra: str = "") -> None:
-        super().__init__(folder, count, extra)
+    def __init__(self, directory: Path, count: int = 3, extra: str = "") -> None:
+        super().__init__(directory, count, extra)
         self._numbers: dict[str, int] = {}
         """Those of the groups that were reached."""
 

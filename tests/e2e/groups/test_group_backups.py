@@ -72,8 +72,8 @@ def test_one_file_has_all_keys_and_each_comes_back_to_its_place(tmp_path: Path) 
 
 
 def test_the_log_of_a_group_is_kept_too(tmp_path: Path) -> None:
-    folder = tmp_path / "backups"
-    folder.mkdir()
+    directory = tmp_path / "backups"
+    directory.mkdir()
     with GroupCluster(tmp_path, 1) as cluster:
         cluster.bootstrap()
 
@@ -82,20 +82,20 @@ def test_the_log_of_a_group_is_kept_too(tmp_path: Path) -> None:
             assert done.returncode == 0, done.stderr
             return done.stdout
 
-        command = [sys.executable, "-m", "coordd_cli.main", "backup", "follow", str(folder)]
+        command = [sys.executable, "-m", "coordd_cli.main", "backup", "follow", str(directory)]
         with subprocess.Popen(command, env=cluster.environment) as follower:
             run("group", "add", "metrics", "--prefix", "metrics/")
-            wait_for(lambda: list(folder.glob("*@metrics.log")), "a log of the group")
+            wait_for(lambda: list(directory.glob("*@metrics.log")), "a log of the group")
             run("kv", "put", "metrics/a", "1")
             between = datetime.now(UTC).isoformat()
             run("kv", "put", "metrics/a", "2")
             run("kv", "put", "app/a", "1")  # tells that the log of the first cluster has reached the moment
-            at = ("backup", "restore", str(folder), "--at", between)
+            at = ("backup", "restore", str(directory), "--at", between)
             wait_for(lambda: coordctl(cluster, *at, "--prefix", "metrics/", "--dry-run").returncode == 0, "the log")
             run(*at)
             assert run("kv", "get", "metrics/a") == "1"
-            run("backup", "save", "--keep", "1", str(folder))
-            wait_for(lambda: len(list(folder.glob("*@metrics.log"))) == 1, "a log beside the new backup")
+            run("backup", "save", "--keep", "1", str(directory))
+            wait_for(lambda: len(list(directory.glob("*@metrics.log"))) == 1, "a log beside the new backup")
             follower.terminate()
 
 

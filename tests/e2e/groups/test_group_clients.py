@@ -26,8 +26,8 @@ MOVED = "metrics/"
 class World:
     """A server with the group metrics, and an agent."""
 
-    def __init__(self, folder: Path) -> None:
-        self.cluster = GroupCluster(folder, 1)
+    def __init__(self, directory: Path) -> None:
+        self.cluster = GroupCluster(directory, 1)
 
     def __enter__(self) -> "World":
         self.cluster.__enter__()
@@ -137,8 +137,11 @@ def test_nobody_notices_that_his_keys_move(world: World) -> None:
 
 def more(writers: list[Writer]) -> None:
     """Wait until each has written some times more, or has failed."""
-    least = [writer.number + 20 for writer in writers]
-    wait_for(lambda: all(one.number > most or one.failure for one, most in zip(writers, least, strict=True)), "writes")
+    minimum = [writer.number + 20 for writer in writers]
+    wait_for(
+        lambda: all(one.number > maximum or one.failure for one, maximum in zip(writers, minimum, strict=True)),
+        "writes",
+    )
 
 
 def finish(writers: list[Writer]) -> dict[str, bytes]:
@@ -173,7 +176,7 @@ def test_who_waits_for_a_change_hears_of_it_in_the_group(world: World) -> None:
     wait_for(lambda: sum(view.value.pairs[0].value == b"new" for view in views) == 2, "both subscriptions")  # type: ignore[union-attr]
     assert cluster_of(int(world.http("GET", f"/v1/kv/{key}?cached")[1])) == 1
     for one in subscribed:
-        one.end()
+        one.close()
 
 
 def test_who_follows_changes_is_told_that_the_keys_have_moved(world: World) -> None:

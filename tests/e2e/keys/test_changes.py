@@ -9,7 +9,7 @@ from threading import Thread
 import pytest
 
 from coordd.client import AsyncClient, Changes, Client
-from coordd.errors import CompactedError, FutureError, HistoryOffError, OutcomeUnknownError
+from coordd.errors import CompactedError, FutureRevisionError, HistoryOffError, OutcomeUnknownError
 from coordd.messages.command import KvDelete, KvPut, Step
 from coordd.messages.keyspace import SetHistory
 from coordd.messages.query import KvList
@@ -59,7 +59,7 @@ def test_every_change_is_told_once_and_in_order_whoever_is_hurt(cluster: Cluster
     agent.start()
     ways = [
         lambda: cluster.client(timeout=PATIENCE),
-        lambda: Client(agent=f"ipc://{agent.folder / 'agent.sock'}", timeout=PATIENCE),
+        lambda: Client(agent=f"ipc://{agent.directory / 'agent.sock'}", timeout=PATIENCE),
     ]
     stories: list[list[Changes]] = [[] for _ in ways]
     hurts = itertools.cycle(["kill", "cut", "pause"])
@@ -120,5 +120,5 @@ def test_the_end_of_the_history_says_from_where_to_begin(cluster: Cluster) -> No
         client.kv_put("old", b"3")
         index = int(raised.value.hint) - 1
         assert next(client.changes(since=index)).events[0].pair.value == b"3"
-        with pytest.raises(FutureError, match="was it founded anew"):
+        with pytest.raises(FutureRevisionError, match="was it founded anew"):
             next(client.changes(since=1 << 40))

@@ -36,7 +36,7 @@ class Api:
         self.agent = AgentProcess(cluster, name)
         (port,) = own_ports(1)
         self.address = f"127.0.0.1:{port}"
-        config = self.agent.folder / "agent.toml"
+        config = self.agent.directory / "agent.toml"
         config.write_text(f'{config.read_text()}[etcd]\naddress = "{self.address}"\n{more}')
         self.agent.start()
         self.channel = grpc.insecure_channel(self.address)
@@ -194,14 +194,14 @@ def _follow(api: Api, position: int, seen: list[tuple[int, str]], breaks: set[in
 
 def test_hosts_without_an_agent_ask_those_beside_the_servers(cluster: ServerCluster) -> None:
     """With certificates, and while one of these hosts is down."""
-    files = str(cluster.folder)
+    files = str(cluster.directory)
     for words in (("ca", "create"), ("cert", "create", "host"), ("cert", "create", "app", "--client")):
         assert not coordctl(cluster, "tls", *words, "--dir", files).returncode
     names = {"cert_file": "host.pem", "key_file": "host-key.pem", "client_ca_file": "ca.pem"}
     tls = "tls = true\n[http.tls]\n" + "".join(f'{name} = "{files}/{file}"\n' for name, file in names.items())
     agents = [Api(cluster, name, tls) for name in ("a", "b")]
     target = "ipv4:" + ",".join(one.address for one in agents)
-    ca, key, shown = ((cluster.folder / name).read_bytes() for name in ("ca.pem", "app-key.pem", "app.pem"))
+    ca, key, shown = ((cluster.directory / name).read_bytes() for name in ("ca.pem", "app-key.pem", "app.pem"))
     options = [("grpc.ssl_target_name_override", "localhost")]
     client = agents[0]
     client.channel = grpc.secure_channel(target, grpc.ssl_channel_credentials(ca, key, shown), options)
@@ -216,7 +216,7 @@ def test_hosts_without_an_agent_ask_those_beside_the_servers(cluster: ServerClus
     shown = ssl.get_server_certificate((host, int(port)))
     assert not coordctl(cluster, "tls", "cert", "create", "new", "--dir", files).returncode
     for file in ("new.pem", "new-key.pem"):
-        (cluster.folder / file).replace(cluster.folder / file.replace("new", "host"))
+        (cluster.directory / file).replace(cluster.directory / file.replace("new", "host"))
     agents[1].agent.reload()
     wait_for(lambda: ssl.get_server_certificate((host, int(port))) != shown, "the new certificate")
     agents[1].agent.kill()

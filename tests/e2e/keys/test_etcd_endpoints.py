@@ -41,7 +41,7 @@ def test_new_cluster_is_healthy_only_once_it_accepts_puts(tmp_path: Path) -> Non
         )
         api = start_api(stack, cluster)
         probes = [f"http://{api.address}/health", f"http://{api.address}/readyz", f"{api.agent.http}/v1/coordd/ready"]
-        wait_for(lambda: api.agent.figures().get("servers_contact_ms", -1) >= 0, "the agent's first heartbeat")
+        wait_for(lambda: api.agent.metrics().get("servers_contact_ms", -1) >= 0, "the agent's first heartbeat")
         assert [status_of(url) for url in probes] == [503, 503, 503]
         assert status_of(f"http://{api.address}/livez") == 200
         cluster.servers[0].kill()
@@ -62,7 +62,7 @@ def test_member_list_has_the_endpoints_of_all_agents() -> None:
 
 def test_newly_enrolled_agent_is_healthy_only_once_it_accepts_puts() -> None:
     with Cluster() as cluster, ExitStack() as stack:
-        root, join = cluster.folder / "root", cluster.folder / "join"
+        root, join = cluster.directory / "root", cluster.directory / "join"
         root.touch(0o600)
         root.write_text(json.loads(coordctl(cluster, "acl", "bootstrap", "-o", "json").stdout)["secret"])
         assert not coordctl(cluster, "--token-file", str(root), "acl", "join-token", "--out", str(join)).returncode

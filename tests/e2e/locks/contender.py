@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from coordd.client import AsyncClient, Fence, WantedLock
 from coordd.client._async.lock import AsyncLock
-from coordd.client.request_types import Ask
+from coordd.client.request_types import ClientRequest
 from coordd.client.settings import clock
 from coordd.errors import CoorddError
 from coordd.messages.client import Write as WriteRequest
@@ -37,7 +37,7 @@ class QueuingClient(AsyncClient):
         super().__init__(*given, **named)
         self.queued: dict[str, tuple[int, int, float]] = {}
 
-    async def ask(self, ask: Ask[T]) -> T:
+    async def ask(self, ask: ClientRequest[T]) -> T:
         answer = await super().ask(ask)
         if isinstance(answer, AcquiredLocks) and isinstance(ask.body, WriteRequest):
             command = command_decoder.decode(ask.body.command)
@@ -78,7 +78,7 @@ class Turn:
             return client.election(first.name, self._name, ttl=TTL)
         if more:
             return client.locks(self._wanted, ttl=TTL)
-        return client.lock(first.name, ttl=TTL, shared=first.shared, places=first.places or 1, fenced=True)
+        return client.lock(first.name, ttl=TTL, shared=first.shared, limit=first.places or 1, fenced=True)
 
     async def _hold(self, lock: AsyncLock, name: str, asked: float) -> None:
         try:

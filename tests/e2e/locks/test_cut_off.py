@@ -37,9 +37,9 @@ with open(sys.argv[1], "w", buffering=1) as pipe:
 """It can only be killed, and tells until when it lived. Nobody else writes to the pipe."""
 
 
-def begin(cluster: Cluster, folder: Path, name: str, at_end: ExitStack) -> int:
+def begin(cluster: Cluster, directory: Path, name: str, at_end: ExitStack) -> int:
     """`coordctl lock` with a command that has the other end of this pipe."""
-    path = folder / name
+    path = directory / name
     os.mkfifo(path)
     pipe = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
     at_end.callback(os.close, pipe)
@@ -82,13 +82,13 @@ def await_others(cluster: Cluster, names: set[str], freed: dict[str, float]) -> 
             time.sleep(0.02)
 
 
-def early_by(cluster: Cluster, folder: Path, names: list[str]) -> list[float]:
+def early_by(cluster: Cluster, directory: Path, names: list[str]) -> list[float]:
     """Seconds between the end of each command and the moment when others could have its lock. None at all if one was lost before
     the cut, as on a machine that stands still."""
     links = [server.links[0] for server in cluster.servers]
     freed: dict[str, float] = {}
     with ExitStack() as at_end:
-        pipes = {begin(cluster, folder, name, at_end): name for name in names}
+        pipes = {begin(cluster, directory, name, at_end): name for name in names}
         await_each(pipes, select.POLLIN)
         watching = threading.Thread(target=await_others, args=(cluster, set(names), freed))
         watching.start()

@@ -147,18 +147,18 @@ def clocks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[mmap.mma
         )  # the process that forks programs may have begun here, and goes on for other tests
 
 
-def begin_programs(cluster: Cluster, agent: AgentProcess, folder: Path) -> list[Program]:
+def begin_programs(cluster: Cluster, agent: AgentProcess, directory: Path) -> list[Program]:
     """Half of them reach the cluster through an agent."""
     found = []
     for number in range(PROGRAMS):
         environment, link = cluster.environment, None
         if number % 2:
-            path = folder / f"way-{number}"
+            path = directory / f"way-{number}"
             listening = socket.socket(socket.AF_UNIX)
             listening.bind(str(path))
-            link = cluster.links.add(listening, agent.folder / "agent.sock")
+            link = cluster.links.add(listening, agent.directory / "agent.sock")
             environment = {**environment, "COORD_SERVERS": "", "COORD_AGENT": f"ipc://{path}"}
-        found.append(Program(folder / f"p{number}", environment, link))
+        found.append(Program(directory / f"p{number}", environment, link))
     return found
 
 

@@ -55,8 +55,8 @@ def run(name: str, event_name: str, old: str) -> tuple[str, str]:
     """The verdict, and what was seen."""
     thing, event = THINGS[name], EVENTS[event_name]
     with ExitStack() as stack:
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="seam-", ignore_cleanup_errors=True)))
-        site = Site(folder / "dc1", servers=event.servers, source=old if event.old else "", disk_mib=event.disk_mib)
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="seam-", ignore_cleanup_errors=True)))
+        site = Site(directory / "dc1", servers=event.servers, source=old if event.old else "", disk_mib=event.disk_mib)
         steps = Steps(stack.enter_context(site), stack, {})
         steps.run('until serfHealth GET /v1/health/node/h1 \n until {} POST /v3/kv/range {"key": "b64:none"}')
         if thing.kind == "rights":
@@ -84,13 +84,13 @@ def run(name: str, event_name: str, old: str) -> tuple[str, str]:
         return ("refused" if refused else "right"), refused
 
 
-def unpacked(revision: str, folder: Path) -> str:
+def unpacked(revision: str, directory: Path) -> str:
     """The PYTHONPATH of an earlier version."""
     packed = subprocess.run(["git", "archive", revision], cwd=ROOT, check=True, capture_output=True).stdout
-    subprocess.run(["tar", "x"], cwd=folder, input=packed, check=True)
-    if (hook := folder / "build_hook.py").exists():
+    subprocess.run(["tar", "x"], cwd=directory, input=packed, check=True)
+    if (hook := directory / "build_hook.py").exists():
         subprocess.run([sys.executable, str(hook)], check=True)
-    return ":".join(str(folder / room) for room in ROOMS)
+    return ":".join(str(directory / room) for room in ROOMS)
 
 
 ROOMS = ("coordd", "agent", "cli")
@@ -121,8 +121,8 @@ def main() -> int:
     given = options.parse_args()
     things, events = given.thing or list(THINGS), given.event or list(EVENTS)
     fork_server.run("coordctl", ["--version"])  # begins the process that all others are forked from
-    with tempfile.TemporaryDirectory() as folder, ThreadPoolExecutor(given.jobs) as pool:
-        old = unpacked(given.old, Path(folder)) if given.old else ""
+    with tempfile.TemporaryDirectory() as directory, ThreadPoolExecutor(given.jobs) as pool:
+        old = unpacked(given.old, Path(directory)) if given.old else ""
 
         def one(pair: tuple[str, str]) -> str:
             began = time.monotonic()

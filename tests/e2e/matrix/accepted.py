@@ -17,7 +17,7 @@ ENDED = Page("backup.md", "Ephemeral keys (tied to a process, session or lease) 
 SAME = Page("from-consul.md", "behave the same, including expiry at twice the TTL and the lock delay")
 AWAY = Page("locks.md", "before another client could acquire the lock")
 ANEW = Page("watches.md", "A restore resets the history")
-FOUNDED = Page("watches.md", "bootstrapped again in the meantime, the watch exits with an error")
+BOOTSTRAPPED = Page("watches.md", "bootstrapped again in the meantime, the watch exits with an error")
 LEVEL = Page("cluster.md", "Recording starts once all servers have feature level 7")
 PASSED = Page("from-etcd.md", "Restart programs that may have seen lower ones")
 MOVED = Page("groups.md", "restarts when the key moves")
@@ -26,12 +26,12 @@ TAKEN = Page("locks.md", "restoring these keys revokes the slots: the holders no
 UNREAD = Page("locks.md", "Holders whose token may no longer read these keys stop too")
 FILES = Page("agents.md", "only the `data_dir` had them")
 JOIN = Page("datacenters.md", "`leave` on both sides, then join again")
-FOUNDING = "restored-elsewhere founded-anew clock-was-wrong"
+BOOTSTRAP = "restored-elsewhere founded-anew clock-was-wrong"
 """After these events the servers are another cluster."""
-RESTORED = f"restored restored-to-moment {FOUNDING}"
+RESTORED = f"restored restored-to-moment {BOOTSTRAP}"
 COPIED = "prefix-restored imported"
 GROUPS = "group-added group-merged"
-SILENT = f"{FOUNDING} upgraded server-restarted servers-killed disk-full agent-restarted agent-killed agent-lost"
+SILENT = f"{BOOTSTRAP} upgraded server-restarted servers-killed disk-full agent-restarted agent-killed agent-lost"
 """Here nobody answers for a while, on a busy machine for longer than the TTL."""
 ACCEPTED = (
     ("lease", RESTORED, "{}*", LOST),
@@ -45,17 +45,17 @@ ACCEPTED = (
     ("etcd-lock", COPIED, "* | mine", ENDED),
     ("semaphore", COPIED, "ended: *its place was deleted*", TAKEN),
     ("semaphore", "program-narrowed", "ended: *may no longer read its place*", UNREAD),
-    ("datacenter", FOUNDING, "*No path to datacenter*", JOIN),
-    ("followed-key", FOUNDING, "*No path to datacenter*", JOIN),
+    ("datacenter", BOOTSTRAP, "*No path to datacenter*", JOIN),
+    ("followed-key", BOOTSTRAP, "*No path to datacenter*", JOIN),
     ("consul-lock", "agent-killed agent-lost", "* | [[]]", SAME),
     ("ttl-service", "agent-lost", "*[[]] | refused: *no such name", FILES),
     ("maintenance", "agent-lost", "NODE SERVICE REASON | refused: *no such name | [[]]", FILES),
     ("*", SILENT, "*ended: no renewal was answered in time*", AWAY),
     ("lock-next", SILENT, "*runs | *", AWAY),
-    ("watch", "overtaken", "lost *coordctl: the cluster was founded anew*", FOUNDED),
+    ("watch", "overtaken", "lost *coordctl: the cluster was founded anew*", BOOTSTRAPPED),
     ("watch", RESTORED, "lost *coordctl: *", ANEW),  # it ends with a word
     ("etcd-watch", RESTORED, "lost *'canceled': True*", ANEW),
-    ("etcd-watch", f"{FOUNDING} overtaken", "lost [[][!,]], twice [[]]: *", PASSED),
+    ("etcd-watch", f"{BOOTSTRAP} overtaken", "lost [[][!,]], twice [[]]: *", PASSED),
     ("history", f"{RESTORED} overtaken", "[[]]", ANEW),
     ("history", GROUPS, '*"what": "moved"*', MOVED),
     ("timeline", "upgraded", "*", LEVEL),

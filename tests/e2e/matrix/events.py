@@ -28,9 +28,9 @@ SAVE = "coordctl backup save FOLDER/all.snap \n"
 RESTORE = "coordctl backup restore FOLDER/all.snap"
 ACL = """coordctl acl default {} \n root = coordctl acl bootstrap \n as root
     agent = coordctl acl token create --management \n write token $agent \n coordctl reload \n"""
-RIGHTS = {f"{one}_prefix": {"": "write"} for one in ("key", "lock", "session", "node", "service", "agent")}
+PERMISSIONS = {f"{one}_prefix": {"": "write"} for one in ("key", "lock", "session", "node", "service", "agent")}
 APP, NARROW = (
-    f"coordctl acl policy put app '{json.dumps(RIGHTS | {f'{one}_prefix': {'': 'deny'} for one in taken})}' \n"
+    f"coordctl acl policy put app '{json.dumps(PERMISSIONS | {f'{one}_prefix': {'': 'deny'} for one in taken})}' \n"
     for taken in ((), ("key", "node", "service"))
 )
 WIDE = """'{"node_prefix": {"": "write"}, "service_prefix": {"": "write"}, "key_prefix": {"": "write"}}'"""

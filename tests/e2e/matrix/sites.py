@@ -64,35 +64,37 @@ class Process:
             self._running = fork_server.start(self.program, options, environment, stderr=log.fileno(), first=first)
         wait_for(lambda: b'"ready"' in self.log.read_bytes()[known:], f"{self.config.stem} to be ready")
 
-    def end(self, number: int = signal.SIGTERM) -> None:
+    def close(self, number: int = signal.SIGTERM) -> None:
         if self._running is not None:
             self._running.send_signal(number)
             self._running.wait(PATIENCE)
             self._running = None
 
     def upgrade(self) -> None:
-        self.end()
+        self.close()
         self.source = ""
         self.start()
 
 
 class Site:
-    def __init__(self, folder: Path, name: str = "dc1", servers: int = 1, source: str = "", disk_mib: int = 0) -> None:
-        (folder / "services.d").mkdir(parents=True)
-        (folder / "backups").mkdir(mode=0o700)
+    def __init__(
+        self, directory: Path, name: str = "dc1", servers: int = 1, source: str = "", disk_mib: int = 0
+    ) -> None:
+        (directory / "services.d").mkdir(parents=True)
+        (directory / "backups").mkdir(mode=0o700)
         self._held = ExitStack()
         if disk_mib:
-            self._held.enter_context(small_disk(folder / "s1", disk_mib))
+            self._held.enter_context(small_disk(directory / "s1", disk_mib))
         first_port = hold_ports(self._held)
-        self.folder, self.first_port, self.name, self.token = folder, first_port, name, ""
+        self.directory, self.first_port, self.name, self.token = directory, first_port, name, ""
         self.http, self.etcd = (f"http://127.0.0.1:{first_port + more}" for more in (21, 22))
         self.dns = f"127.0.0.3:{first_port + 20}"  # at 127.0.0.1 the port is held, by UDP
         raft, client = (f"127.0.0.1:{first_port + more}" for more in range(2))
         secret, pair = ClusterSecret.draw(), generate()
         for file, text in (("secret", secret), ("token", "")):
-            (folder / file).write_text(text)
-            (folder / file).chmod(0o600)
-        write_key_file(folder / "key", pair)
+            (directory / file).write_text(text)
+            (directory / file).chmod(0o600)
+        write_key_file(directory / "key", pair)
         self.key, self.seeds = (
             ClusterSecret(secret).pair.public,
             [f"127.0.0.1:{first_port + 3 * n + 2}" for n in range(servers)],
@@ -113,7 +115,7 @@ class Site:
         own = {"name": f"s{number}", "data_dir": f"s{number}", "raft_address": raft, "client_address": client}
         own |= {"cluster_name": self.name} | ({} if source else {"meeting_address": meeting})
         more = {"storage": {"reserve_mib": 1}, "raft": {"compact_after_entries": 20, "trailing_entries": 5}}
-        return Process("coordd", write_toml(self.folder / f"s{number}.toml", own | found | more), source)
+        return Process("coordd", write_toml(self.directory / f"s{number}.toml", own | found | more), source)
 
     def _agent(self, seek: dict[str, Any], source: str) -> Process:
         own = {"node": "h1", "address": "127.0.0.1", "data_dir": "agent", "local_socket": "sock", "token_file": "token"}
@@ -122,7 +124,7 @@ class Site:
         own |= {"services_dir": "services.d", "dns": {"address": self.dns, "datacenter": self.name}}
         return Process(
             "coordd-agent",
-            write_toml(self.folder / "agent.toml", own | seek | more | {"sync": {"interval_s": 2}}),
+            write_toml(self.directory / "agent.toml", own | seek | more | {"sync": {"interval_s": 2}}),
             source,
         )
 
@@ -133,7 +135,7 @@ class Site:
 
     def __exit__(self, *_: object) -> None:
         for process in (self.agent, *self.servers.values()):
-            process.end(signal.SIGKILL)
+            process.close(signal.SIGKILL)
         self._held.close()
 
     def start(self) -> None:
@@ -146,8 +148,8 @@ class Site:
     def found_anew(self) -> None:
         """All disks are lost. The servers find each other by the same file, and are another cluster."""
         for name, server in self.servers.items():
-            server.end(signal.SIGKILL)
-            shutil.rmtree(self.folder / name)
+            server.close(signal.SIGKILL)
+            shutil.rmtree(self.directory / name)
         self.start()
 
     def found_with_clock(self, ahead: str) -> None:
@@ -156,7 +158,7 @@ class Site:
             server.ahead = int(ahead)
         self.found_anew()
         for server in self.servers.values():
-            server.end()
+            server.close()
             server.ahead = 0
         self.start()
 
@@ -177,11 +179,11 @@ class Site:
         return f"127.0.0.1:{self.first_port + 9}"
 
     def client(self) -> Client:
-        return Client(agent=str(self.folder / "sock"), token=self.token, timeout=10)
+        return Client(agent=str(self.directory / "sock"), token=self.token, timeout=10)
 
     def environment(self, token: str = "", straight: bool = False) -> dict[str, str]:
         """For `coordctl`; `straight`: without the agent."""
         servers = ",".join(f"{where}@{self.key}" for where in self.seeds)
-        where = {"COORD_SERVERS": servers} if straight else {"COORD_AGENT": str(self.folder / "sock")}
+        where = {"COORD_SERVERS": servers} if straight else {"COORD_AGENT": str(self.directory / "sock")}
         where |= {"COORD_TOKEN": token} if token else {}
-        return clean_environment(self.folder, **where, COORD_DNS_ADDRESS=self.dns)
+        return clean_environment(self.directory, **where, COORD_DNS_ADDRESS=self.dns)

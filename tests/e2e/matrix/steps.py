@@ -50,7 +50,7 @@ class Steps:
         self.source = source
         """The PYTHONPATH of the version of `coordctl` that is typed, or "" for this one."""
         self.site, self.ends, self.known = site, ends, known
-        self.number, self.first, self.told_in = 0, 0, site.folder / "output"
+        self.number, self.first, self.told_in = 0, 0, site.directory / "output"
         self.other, self.where = self, self
         """The other datacenter, once there is one; where the user looks after the event."""
         self.door = site
@@ -59,21 +59,21 @@ class Steps:
             "wait": lambda seconds: time.sleep(float(seconds)),
             "until": lambda word, line: wait_for(lambda: word in self.look(line), f"{word} in: {line}"),
             "now": lambda name: known.update({name: datetime.datetime.now(datetime.UTC).isoformat()}),
-            "write": lambda name, text: (site.folder / name).write_text(text.replace(";", "\n")),
-            "file": lambda name: (site.folder / name).read_text(),
-            "export": lambda name: (site.folder / name).write_text(self.run("coordctl kv export seam/")),
+            "write": lambda name, text: (site.directory / name).write_text(text.replace(";", "\n")),
+            "file": lambda name: (site.directory / name).read_text(),
+            "export": lambda name: (site.directory / name).write_text(self.run("coordctl kv export seam/")),
             "process": self._keep_key,
-            "end": lambda name: self._process(name).end(),
-            "kill": lambda name: self._process(name).end(signal.SIGKILL),
+            "end": lambda name: self._process(name).close(),
+            "kill": lambda name: self._process(name).close(signal.SIGKILL),
             "start": lambda name: self._process(name).start(),
             "upgrade": lambda name: self._process(name).upgrade(),
             "anew": site.found_anew,
             "anew-with-clock": site.found_with_clock,
             "move": site.move,
             "readdress": site.readdress,
-            "lose": lambda name: shutil.rmtree(site.folder / name),
-            "fill": lambda name: fill(site.folder / name),
-            "free": lambda name: (site.folder / name / BALLAST).unlink(),
+            "lose": lambda name: shutil.rmtree(site.directory / name),
+            "fill": lambda name: fill(site.directory / name),
+            "free": lambda name: (site.directory / name / BALLAST).unlink(),
             "rotate": self._rotate,
             "as": lambda token: setattr(site, "token", known[token]),
             "dc2": self._join,
@@ -103,7 +103,7 @@ class Steps:
     def _line(self, line: str) -> str:
         line = re.sub(r"\$([a-z]+)", lambda name: self.known.get(name[1], name[0]), line)
         line = re.sub(r"b64:([^\"]*)", lambda text: base64.b64encode(text[1].encode()).decode(), line)
-        line = line.replace("FOLDER", str(self.site.folder)).replace("HTTP", self.site.http)
+        line = line.replace("FOLDER", str(self.site.directory)).replace("HTTP", self.site.http)
         if program := re.fullmatch(r"(?:([a-z]+) = )?(coordctl .*) &", line):
             return self._begin(program[1] or "", program[2])
         if noted := re.fullmatch(r"([a-z]+) = (.*)", line):
@@ -150,7 +150,7 @@ class Steps:
         return text
 
     def _begin(self, name: str, line: str) -> str:
-        output = self.site.folder / (name or "output")
+        output = self.site.directory / (name or "output")
         with output.open("ab") as file:
             words, environment = shlex.split(line)[1:], self.site.environment(self.site.token)
             program = fork_server.start("coordctl", words, environment, stdout=file.fileno(), stderr=file.fileno())
@@ -175,14 +175,14 @@ class Steps:
 
     def _rotate(self, name: str) -> None:
         """docs/cluster.md, "Change a server's key pair"."""
-        pair = self.site.folder / f"{name}.new"
+        pair = self.site.directory / f"{name}.new"
         public = shlex.quote(self.run(f"coordctl keys generate --out {pair}").split()[-1])
         self.run(f"coordctl operator raft change-key {name} --public-key {public}")
-        pair.rename(self.site.folder / name / "server.key")
+        pair.rename(self.site.directory / name / "server.key")
         self.run(f"end {name} \n start {name}")
 
     def _join(self) -> None:
-        other = self.ends.enter_context(Site(self.site.folder / "dc2", "dc2", source=self.source))
+        other = self.ends.enter_context(Site(self.site.directory / "dc2", "dc2", source=self.source))
         self.other = Steps(other, self.ends, self.known, self.source)
 
     def _change(self) -> list[int]:
@@ -198,7 +198,7 @@ class Steps:
 
     def _follow(self, file: str) -> None:
         """A program begins to write into this file what it is told of seam/a, which gets one number after the other."""
-        self.told_in = self.site.folder / file
+        self.told_in = self.site.directory / file
         wait_for(self._change, "the first change to be told")
         self.first = self._told()[0]
 
@@ -236,7 +236,7 @@ class Steps:
                 body = json.dumps({"create_request": {"key": "c2VhbS9h"} | start}).encode()  # seam/a
                 token = {"Authorization": self.site.token} if self.site.token else {}
                 request = urllib.request.Request(f"{self.site.etcd}/v3/watch", body, token)
-                with contextlib.suppress(OSError, ValueError), (self.site.folder / "etcd").open("a", 1) as output:
+                with contextlib.suppress(OSError, ValueError), (self.site.directory / "etcd").open("a", 1) as output:
                     for line in urllib.request.urlopen(request, timeout=300):
                         result = json.loads(line).get("result", {})
                         output.write(f"{result}\n" if result.get("canceled") else "")

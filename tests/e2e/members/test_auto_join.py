@@ -77,7 +77,7 @@ def test_the_earlier_life_is_told_that_it_was_removed(tmp_path: Path) -> None:
         raft_port, client_port, meeting_port = cluster.new_ports(3)
         old = ServerProcess(tmp_path / "elsewhere", lost.name, raft_port, client_port)
         shutil.copytree(lost.data, old.data)
-        shutil.copy(lost.folder / "key", old.folder / "key")
+        shutil.copy(lost.directory / "key", old.directory / "key")
         empty(lost)
 
         def votes_again() -> bool:
@@ -85,7 +85,7 @@ def test_the_earlier_life_is_told_that_it_was_removed(tmp_path: Path) -> None:
             return now is not None and now.voter and now.id != before
 
         wait_for(votes_again, "the new life to vote in the place of the old one", 3 * PATIENCE)
-        text = lost.config.read_text().replace(str(lost.folder), str(old.folder))
+        text = lost.config.read_text().replace(str(lost.directory), str(old.directory))
         text = text.replace(lost.raft_address, old.raft_address).replace(lost.client_address, old.client_address)
         old.config.write_text(re.sub('meeting_address = ".*"', f'meeting_address = "127.0.0.1:{meeting_port}"', text))
         cluster.servers.append(old)

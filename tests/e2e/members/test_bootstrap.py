@@ -17,7 +17,7 @@ def share_secret(cluster: ServerCluster, expect: int = 3) -> tuple[list[str], Cl
     """One file for all, but for what differs on loopback. Returns `join` and the secret."""
     ports = own_ports(len(cluster.servers))
     names = [f"{server.name}=127.0.0.1:{port}" for server, port in zip(cluster.servers, ports, strict=True)]
-    secret, text = cluster.folder / "secret", ClusterSecret.draw()
+    secret, text = cluster.directory / "secret", ClusterSecret.draw()
     secret.write_text(text)
     for server, port in zip(cluster.servers, ports, strict=True):
         own = {"secret_file": secret, "expect": expect, "join": names, "meeting_address": f"127.0.0.1:{port}"}
@@ -104,7 +104,7 @@ def test_another_server_than_the_founder_may_be_told(tmp_path: Path) -> None:
 def joining(cluster: ServerCluster, names: list[str], secret: ClusterSecret) -> AgentProcess:
     """An agent that knows the servers' names and the key of their secret alone."""
     agent = AgentProcess(cluster, "h1")
-    config = agent.folder / "agent.toml"
+    config = agent.directory / "agent.toml"
     first, _, rest = config.read_text().partition("[[servers]]")
     rest = rest[rest.index("[dns]") :]
     config.write_text(f"{first}join = {names}\ncluster_key = '{secret.pair.public}'\n{rest}")

@@ -22,8 +22,8 @@ WRITE_SECONDS = PATIENCE
 
 
 def use_pair(server: ServerProcess, pair: KeyPair) -> None:
-    (server.folder / "key").unlink()
-    write_key_file(server.folder / "key", pair)
+    (server.directory / "key").unlink()
+    write_key_file(server.directory / "key", pair)
 
 
 def change_key(cluster: ServerCluster, server: ServerProcess) -> KeyPair:
@@ -87,7 +87,7 @@ def test_all_servers_get_new_keys_while_others_write(cluster: ServerCluster) -> 
     errors: list[CoorddError] = []
     try:
         agent.start()
-        local = Client(agent=f"ipc://{agent.folder / 'agent.sock'}", timeout=WRITE_SECONDS)
+        local = Client(agent=f"ipc://{agent.directory / 'agent.sock'}", timeout=WRITE_SECONDS)
         with (
             cluster.client(timeout=WRITE_SECONDS) as direct,
             local,
@@ -111,7 +111,7 @@ def test_all_servers_get_new_keys_while_others_write(cluster: ServerCluster) -> 
 
         agent.stop()
         agent.start()  # its file still has the old keys
-        with Client(agent=f"ipc://{agent.folder / 'agent.sock'}", timeout=WRITE_SECONDS) as local:
+        with Client(agent=f"ipc://{agent.directory / 'agent.sock'}", timeout=WRITE_SECONDS) as local:
             local.kv_put("after", b"x")
     finally:
         agent.kill()

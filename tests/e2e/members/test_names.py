@@ -9,8 +9,8 @@ from tests.e2e.members import own_hosts
 class Hosts:
     """What the names of the servers mean. Each is its host's alone: the client ports stay on 127.0.0.1."""
 
-    def __init__(self, folder: Path) -> None:
-        self.file = folder / "hosts"
+    def __init__(self, directory: Path) -> None:
+        self.file = directory / "hosts"
         self.preload = [f"import runpy; runpy.run_path({own_hosts.__file__!r})['use']({str(self.file)!r})"]
 
     def say(self, **addresses: str) -> None:

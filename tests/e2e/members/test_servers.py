@@ -9,7 +9,7 @@ from typing import TypeVar
 
 import pytest
 
-from coordd.client import Ask, Client, request_types
+from coordd.client import Client, ClientRequest, request_types
 from coordd.errors import (
     BusyError,
     ConflictError,
@@ -64,18 +64,18 @@ def is_voter(cluster: ServerCluster, server: ServerProcess) -> bool:
 
 def test_a_cluster_is_founded_once(cluster: ServerCluster) -> None:
     with cluster.client() as client:
-        founded = client.servers()
+        bootstrapped = client.servers()
         put(client, "a", b"1")
-    assert founded.cluster_id
-    assert founded.cluster_name == "test"
-    assert sorted(member.id.partition("#")[0] for member in founded.servers) == ["s1", "s2", "s3"]
-    assert all(member.voter for member in founded.servers)
+    assert bootstrapped.cluster_id
+    assert bootstrapped.cluster_name == "test"
+    assert sorted(member.id.partition("#")[0] for member in bootstrapped.servers) == ["s1", "s2", "s3"]
+    assert all(member.voter for member in bootstrapped.servers)
     for server in cluster.servers:
         again = request_types.request(BootstrapRequest(), server=server.client_address)
         with cluster.client(only=server) as client, pytest.raises(ConflictError, match="belongs to a cluster already"):
             retried(client, again)
     with cluster.client() as client:
-        assert client.servers().cluster_id == founded.cluster_id
+        assert client.servers().cluster_id == bootstrapped.cluster_id
         pair = client.kv_get("a")
         assert pair is not None
         assert pair.value == b"1"
@@ -116,7 +116,7 @@ def test_put_and_get_through_each_server(cluster: ServerCluster) -> None:
                 assert [pair.value for pair in found.value.pairs] == [other.name.encode()]
 
 
-def retried(client: Client, ask: Ask[T]) -> T:
+def retried(client: Client, ask: ClientRequest[T]) -> T:
     """The answer, whatever elections there are."""
 
     def attempt() -> T | None:
@@ -182,7 +182,7 @@ def test_a_second_sigterm_ends_a_server_at_once(cluster: ServerCluster) -> None:
 
 def test_all_servers_stop_and_start_again(cluster: ServerCluster) -> None:
     with cluster.client() as client:
-        founded = client.servers().cluster_id
+        bootstrapped = client.servers().cluster_id
         for number in range(20):
             put(client, f"k{number}", str(number).encode())
     for server in cluster.servers:
@@ -192,9 +192,9 @@ def test_all_servers_stop_and_start_again(cluster: ServerCluster) -> None:
     with cluster.client() as client:
         found = retried(client, request_types.read(KvList("k")))
         assert {pair.key: pair.value for pair in found.value.pairs} == {f"k{n}": str(n).encode() for n in range(20)}
-        assert client.servers().cluster_id == founded
-    figures = cluster.converged()
-    assert len({each["state_digest"] for each in figures}) == 1
+        assert client.servers().cluster_id == bootstrapped
+    metrics = cluster.converged()
+    assert len({each["state_digest"] for each in metrics}) == 1
 
 
 # --- members come and go --------------------------------------------------------------------------------------------
@@ -267,7 +267,7 @@ def test_a_removed_server_says_so_and_disturbs_nobody(cluster: ServerCluster, wh
 
 
 def leads_among(cluster: ServerCluster, servers: list[ServerProcess]) -> bool:
-    return any((figures := cluster.info(server)) and figures["role"] == "leader" for server in servers)
+    return any((metrics := cluster.info(server)) and metrics["role"] == "leader" for server in servers)
 
 
 def test_leadership_goes_to_whom_it_is_given(cluster: ServerCluster) -> None:
@@ -305,10 +305,10 @@ def test_a_wiped_server_is_not_taken_for_the_old_one(cluster: ServerCluster) -> 
         wait_for(lambda: "message of another cluster or life" in wiped.log, "the wiped server to be addressed")
         advice = f"add-peer {wiped.name} --replaces {wiped.name}"
         wait_for(lambda: advice in wiped.log, "it to say how it gets back")
-        figures = wait_for(lambda: cluster.info(wiped), "figures")
-        assert (figures["last_index"], figures["role"]) == (0, "follower")
+        metrics = wait_for(lambda: cluster.info(wiped), "figures")
+        assert (metrics["last_index"], metrics["role"]) == (0, "follower")
         old = cluster.members()[wiped.name].id
-        assert old != figures["server"]
+        assert old != metrics["server"]
         # Its vote and its acknowledgements must not count: with one more server away there is no quorum.
         other.kill()
         with pytest.raises((NoLeaderError, OutcomeUnknownError, TimedOutError, BusyError)):

@@ -53,8 +53,8 @@ def cut_behind(cluster: ServerCluster, index: int) -> None:
     """Wait until all running servers have dropped their logs beyond this index. A cut follows writes, not time."""
 
     def cut() -> bool:
-        figures = [cluster.info(server) for server in cluster.servers if server.running]
-        if all(each is not None and int(each["base_index"]) > index for each in figures):
+        metrics = [cluster.info(server) for server in cluster.servers if server.running]
+        if all(each is not None and int(each["base_index"]) > index for each in metrics):
             return True
         fill(cluster, "more", 5)
         return False
@@ -62,7 +62,7 @@ def cut_behind(cluster: ServerCluster, index: int) -> None:
     wait_for(cut, f"logs cut behind {index}")
 
 
-def figure(cluster: ServerCluster, server: ServerProcess, name: str) -> int:
+def metric(cluster: ServerCluster, server: ServerProcess, name: str) -> int:
     return int(wait_for(lambda: cluster.info(server), f"figures of {server.name}")[name])
 
 
@@ -89,20 +89,20 @@ def test_a_server_that_missed_too_much_is_refilled(small: ServerCluster) -> None
     fill(small, "early", 20)
     small.converged()
     absent = small.followers()[0]
-    last = figure(small, absent, "last_index")
+    last = metric(small, absent, "last_index")
     absent.kill()
     fill(small, "missed", 300)
     cut_behind(small, last)
     absent.start(preload=[DROP_SOON])
-    wait_for(lambda: figure(small, absent, "snapshots_installed") >= 1, "a snapshot to be installed")
+    wait_for(lambda: metric(small, absent, "snapshots_installed") >= 1, "a snapshot to be installed")
     fill(small, "later", 100)
-    figures = small.converged()
-    assert len({each["state_digest"] for each in figures}) == 1
-    wait_for(lambda: not list(small.folder.glob("*/data/snapshot-*")), "what was built for the server to be dropped")
+    metrics = small.converged()
+    assert len({each["state_digest"] for each in metrics}) == 1
+    wait_for(lambda: not list(small.directory.glob("*/data/snapshot-*")), "what was built for the server to be dropped")
     for server in small.servers:
         assert server.stop() == 0
     for server in small.servers:
-        check_files(server, int(figures[0]["applied_index"]))
+        check_files(server, int(metrics[0]["applied_index"]))
     absent.start()
     small.named(next(server.name for server in small.servers if server is not absent)).start()
     small.leader()
@@ -138,7 +138,7 @@ def check_files(server: ServerProcess, applied: int) -> None:
 def test_a_server_killed_while_it_is_refilled_begins_again(small: ServerCluster) -> None:
     fill(small, "early", 20)
     absent = small.followers()[0]
-    last = figure(small, absent, "last_index")
+    last = metric(small, absent, "last_index")
     absent.kill()
     fill(small, "missed", 200)
     cut_behind(small, last)
@@ -147,7 +147,7 @@ def test_a_server_killed_while_it_is_refilled_begins_again(small: ServerCluster)
         absent.start()
 
         def begun(before: int = before) -> bool:
-            return "snapshot coming" in absent.log[before:] or figure(small, absent, "base_index") > last
+            return "snapshot coming" in absent.log[before:] or metric(small, absent, "base_index") > last
 
         wait_for(begun, "a snapshot on its way")
         absent.kill()

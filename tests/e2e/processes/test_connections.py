@@ -66,8 +66,8 @@ def cost(client: Client, leader: ServerProcess) -> float:
 
 def seen(cluster: ServerCluster, leader: ServerProcess) -> tuple[str, int]:
     """Its role and its term."""
-    figures = wait_for(lambda: cluster.info(leader), "figures of the leader")
-    return figures["role"], figures["term"]
+    metrics = wait_for(lambda: cluster.info(leader), "figures of the leader")
+    return metrics["role"], metrics["term"]
 
 
 def is_burdened(cluster: ServerCluster, client: Client) -> bool:

@@ -27,7 +27,7 @@ from coordd.messages.command import AclBootstrap, Command, RaiseFeatureLevel, en
 from coordd_agent.consul.routes import ENDPOINTS
 from tests.e2e.agents import AgentProcess
 from tests.e2e.cluster import PATIENCE, ServerCluster, ask_once, wait_for
-from tests.support.odd import TEXTS, of_type
+from tests.support.odd import STRINGS, of_type
 from tests.unit.agent.consul.test_every_endpoint import ENDLESS, body_for
 
 ROOT = "a secret of management"
@@ -50,14 +50,14 @@ LOCAL = st.one_of(
 ADDRESSED = ("register", "/agent/join", "/agent/leave", "/agent/force-leave", "/raft/", "/agent/check", "/snapshot")
 
 
-def over_http(agent: AgentProcess, chance: random.Random, texts: list[str], token: str) -> None:
+def over_http(agent: AgentProcess, chance: random.Random, strings: list[str], token: str) -> None:
     endpoint = chance.choice([one for one in ENDPOINTS if not any(part in one.path for part in (*ADDRESSED, *ENDLESS))])
     parts = endpoint.path.replace("}", "{").split("{")
-    path = "".join(quote(chance.choice(texts), safe="") if number % 2 else part for number, part in enumerate(parts))
+    path = "".join(quote(chance.choice(strings), safe="") if number % 2 else part for number, part in enumerate(parts))
     ask(
         agent,
         endpoint.method,
-        f"{path}?{urlencode({'filter': chance.choice(texts)})}",
+        f"{path}?{urlencode({'filter': chance.choice(strings)})}",
         body_for(endpoint, chance),
         token,
     )
@@ -81,7 +81,7 @@ def over_dns(agent: AgentProcess, packet: bytes) -> None:
 @pytest.fixture
 def agent(cluster: ServerCluster) -> Iterator[AgentProcess]:
     agent = AgentProcess(cluster, "here")
-    file = agent.folder / "agent.toml"
+    file = agent.directory / "agent.toml"
     file.write_text(file.read_text().replace("[http]\n", "[http]\nui = true\n"))
     agent.start()
     yield agent
@@ -99,7 +99,7 @@ def test_all_programs_live_and_answer(cluster: ServerCluster, agent: AgentProces
         body=REQUESTS,
         own=LOCAL,
         packet=st.binary(max_size=80),
-        texts=st.lists(TEXTS, min_size=3, max_size=3),
+        texts=st.lists(STRINGS, min_size=3, max_size=3),
         chance=st.randoms(use_true_random=False),
         token=st.sampled_from([ROOT, "", "unknown"]),
     )

@@ -87,9 +87,9 @@ def test_no_kill_loses_or_doubles_a_write(cluster: ServerCluster) -> None:
     for kill in kills:
         storm.kill(list(cluster.servers) if kill == "all" else [storm.victim()])
     books = storm.end()
-    figures = cluster.converged()
+    metrics = cluster.converged()
     assert not violations(books, read_all(cluster))
-    assert len({each["state_digest"] for each in figures}) == 1
+    assert len({each["state_digest"] for each in metrics}) == 1
     written = sum(len(book.acknowledged) for book in books.values())
     unknown = sum(len(book.unknown) for book in books.values())
     print(f"{written} writes acknowledged, {unknown} unknown")

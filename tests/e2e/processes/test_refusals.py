@@ -21,18 +21,18 @@ CONFIG, STORAGE, IN_USE = 2, 3, 4
 NOBODY = 65534
 
 
-def fingerprints(folder: Path) -> dict[str, str]:
+def fingerprints(directory: Path) -> dict[str, str]:
     """Name → checksum of every file, but for a write-ahead log's index, which SQLite makes from the log at each start."""
     return {
-        str(path.relative_to(folder)): hashlib.sha256(path.read_bytes()).hexdigest()
-        for path in sorted(folder.rglob("*"))
+        str(path.relative_to(directory)): hashlib.sha256(path.read_bytes()).hexdigest()
+        for path in sorted(directory.rglob("*"))
         if path.is_file() and not path.name.endswith("-shm")
     }
 
 
 def refused(server: ServerProcess, code: int, *words: str, user: int | None = None) -> None:
     """It must end with this code and a sentence with these words, and leave all its files as they were."""
-    before = fingerprints(server.folder)
+    before = fingerprints(server.directory)
     # Everything is imported before the user changes: the interpreter itself may be out of another user's reach.
     become = f"import os, shutil, tempfile; os.setuid({user}); " if user else ""
     loaded = "import coordd.server.daemon, coordd.server.runtime.autosize"
@@ -45,7 +45,7 @@ def refused(server: ServerProcess, code: int, *words: str, user: int | None = No
     assert "Traceback" not in done.stderr
     for word in words:
         assert word in sentences[0]
-    assert fingerprints(server.folder) == before
+    assert fingerprints(server.directory) == before
 
 
 @pytest.fixture
@@ -55,9 +55,9 @@ def used(tmp_path: Path) -> Iterator[ServerProcess]:
 
 
 @contextlib.contextmanager
-def once_served(folder: Path) -> Iterator[ServerProcess]:
+def once_served(directory: Path) -> Iterator[ServerProcess]:
     """A stopped server that has served, of a cluster of one."""
-    with ServerCluster(folder / "cluster", 1) as cluster:
+    with ServerCluster(directory / "cluster", 1) as cluster:
         cluster.bootstrap()
         with cluster.client() as client:
             for number in range(20):
@@ -84,18 +84,18 @@ def test_a_setting_out_of_range(used: ServerProcess) -> None:
 
 
 def test_no_key_file(used: ServerProcess) -> None:
-    edit(used, str(used.folder / "key"), str(used.folder / "nokey"))
+    edit(used, str(used.directory / "key"), str(used.directory / "nokey"))
     refused(used, CONFIG, "nokey")
 
 
 def test_a_key_file_that_others_may_read(used: ServerProcess) -> None:
-    (used.folder / "key").chmod(0o644)
-    refused(used, CONFIG, str(used.folder / "key"))
+    (used.directory / "key").chmod(0o644)
+    refused(used, CONFIG, str(used.directory / "key"))
 
 
 def test_another_servers_key(used: ServerProcess) -> None:
-    (used.folder / "key").unlink()
-    write_key_file(used.folder / "key", generate())
+    (used.directory / "key").unlink()
+    write_key_file(used.directory / "key", generate())
     refused(used, CONFIG, "key")
 
 
@@ -113,12 +113,12 @@ def test_a_folder_in_use(used: ServerProcess, tmp_path: Path) -> None:
         edit(rival, str(rival.data), str(used.data))
         used.start()
         used_ready(used)
-        before = fingerprints(rival.folder)
+        before = fingerprints(rival.directory)
         command = [sys.executable, "-c", "from coordd.server.main import main; main()", "--config", str(rival.config)]
         done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
         assert done.returncode == IN_USE, done.stderr
         assert str(used.data) in done.stderr
-        assert fingerprints(rival.folder) == before
+        assert fingerprints(rival.directory) == before
         assert used.running
         assert used.stop() == 0
 
@@ -192,9 +192,9 @@ def test_no_permission(what: str) -> None:
     starts closes them to others.
     """
     with tempfile.TemporaryDirectory(prefix="coordd-test-") as open_to_all, once_served(Path(open_to_all)) as server:
-        for folder in [server.folder, server.folder.parent, Path(open_to_all)]:
-            folder.chmod(0o755)
+        for directory in [server.directory, server.directory.parent, Path(open_to_all)]:
+            directory.chmod(0o755)
         server.config.chmod(0o644)
         if what == "data":
-            shutil.chown(server.folder / "key", NOBODY)
-        refused(server, STORAGE if what == "data" else CONFIG, str(server.folder / what), user=NOBODY)
+            shutil.chown(server.directory / "key", NOBODY)
+        refused(server, STORAGE if what == "data" else CONFIG, str(server.directory / what), user=NOBODY)

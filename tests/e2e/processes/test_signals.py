@@ -34,7 +34,10 @@ def test_hup_uses_what_can_change_and_names_what_needs_a_restart(cluster: Server
     text = server.config.read_text().replace('log_level = "warning"', 'log_level = "info"')
     server.config.write_text(text + "[clients]\nbeat_interval_ms = 1500\n[raft]\nelection_ms = 400\npriority = 7\n")
     hang_up(
-        server, 'changed="log_level raft.priority clients.beat_interval_ms"', "restart", "settings=raft.election_ms"
+        server,
+        'changed="log_level raft.priority clients.heartbeat_interval_ms"',
+        "restart",
+        "settings=raft.election_ms",
     )
     hang_up(server, "event=reloaded", "changed=nothing", "settings=raft.election_ms")
     with cluster.client(timeout=PATIENCE) as client:
@@ -53,8 +56,8 @@ def test_hup_with_a_wrong_file_changes_nothing(cluster: ServerCluster) -> None:
 
 def test_hup_tells_that_another_key_pair_waits_for_a_restart(cluster: ServerCluster) -> None:
     (server,) = cluster.servers
-    (server.folder / "key").unlink()
-    write_key_file(server.folder / "key", generate())
+    (server.directory / "key").unlink()
+    write_key_file(server.directory / "key", generate())
     hang_up(server, "only after a restart", "another key pair")
 
 
@@ -90,7 +93,7 @@ def test_a_server_is_stopped_as_the_first_process_of_a_container(cluster: Server
     assert server.stop() == 0
     before = len(server.log)
     unshare = [*OWN_MOUNTS, "--pid", "--fork", "--mount-proc", "--kill-child"]
-    with (server.folder / "log").open("ab") as log:
+    with (server.directory / "log").open("ab") as log:
         process = subprocess.Popen([*unshare, *program("coordd"), "--config", str(server.config)], stderr=log)
     try:
         wait_for(lambda: (cluster.info(server) or {}).get("role") == "leader", "it to lead")

@@ -123,9 +123,9 @@ class Day:
         ]
 
     def rotate_logs(self) -> None:
-        log = self.agent.folder / "log"
+        log = self.agent.directory / "log"
         if log.exists():  # it begins anew with the next start
-            log.rename(self.agent.folder / f"log.{time.monotonic_ns()}")
+            log.rename(self.agent.directory / f"log.{time.monotonic_ns()}")
         self.agent.reload()
 
     def reload_twice(self) -> None:

@@ -166,7 +166,7 @@ def test_what_the_catalog_refuses_holds_up_no_other_service(agent: AgentProcess)
     saved = {"version": 1, "services": [{"definition": definition, "checks": []}]}
     (agent.data / "services.json").write_text(json.dumps(saved))
     agent.start()
-    wait_for(lambda: agent.figures().get("servers_connected"), "the agent to have a server")
+    wait_for(lambda: agent.metrics().get("servers_connected"), "the agent to have a server")
 
     def taken() -> bool:
         reply = agent.register("web")
@@ -266,21 +266,21 @@ def test_reloads_queue_and_the_last_files_win(agent: AgentProcess) -> None:
 def test_files_as_people_leave_them(agent: AgentProcess) -> None:
     """Copies and drafts of editors are passed over; one wrong file is named, and the others load."""
     good = '[[services]]\nname = "{}"\n'
-    folder = agent.services_dir
-    (folder / "plain.toml").write_text(good.format("plain"))
-    (folder / "windows.toml").write_bytes(("\ufeff" + good.format("windows").replace("\n", "\r\n")).encode())
-    (folder / "notepad.toml").write_text(good.format("notepad"), encoding="utf-16")
-    (folder / "LOUD.TOML").write_text(good.format("loud"))
+    directory = agent.services_dir
+    (directory / "plain.toml").write_text(good.format("plain"))
+    (directory / "windows.toml").write_bytes(("\ufeff" + good.format("windows").replace("\n", "\r\n")).encode())
+    (directory / "notepad.toml").write_text(good.format("notepad"), encoding="utf-16")
+    (directory / "LOUD.TOML").write_text(good.format("loud"))
     for name in ("._web.toml", ".web.toml.swp", "web.toml~", "#web.toml#", "web.toml.bak", "web.toml.dpkg-old"):
-        (folder / name).write_bytes(b"\x00\x05\x16\x07")
-    (folder / ".#web.toml").symlink_to("somebody@host.1234:1600000000")
-    (folder / "half.toml").write_text('[[services]]\nname = "ha')
+        (directory / name).write_bytes(b"\x00\x05\x16\x07")
+    (directory / ".#web.toml").symlink_to("somebody@host.1234:1600000000")
+    (directory / "half.toml").write_text('[[services]]\nname = "ha')
     agent.start()
     assert set(agent.services()) == {"plain", "windows", "notepad", "loud"}
     (error,) = agent.events("error")
-    assert error.startswith(f"not loaded: {folder / 'half.toml'}: is not valid TOML")
-    (folder / "half.toml").write_text(good.format("half"))
-    (folder / "plain.toml").write_text('[[services]]\nname = "pl')
+    assert error.startswith(f"not loaded: {directory / 'half.toml'}: is not valid TOML")
+    (directory / "half.toml").write_text(good.format("half"))
+    (directory / "plain.toml").write_text('[[services]]\nname = "pl')
     agent.reload()
     wait_for(lambda: "half" in agent.services(), "the whole file")
     assert set(agent.services()) == {"plain", "windows", "notepad", "loud", "half"}, (

@@ -108,7 +108,7 @@ def test_a_container_made_anew_follows_its_predecessor(hosts: Hosts) -> None:
     second = hosts.agent("second", "h1", "10.0.0.2")
     second.start()
     second.register("db")
-    wait_for(lambda: "belongs to the agent at 10.0.0.1" in str(second.figures().get("problem")), "the second to say so")
+    wait_for(lambda: "belongs to the agent at 10.0.0.1" in str(second.metrics().get("problem")), "the second to say so")
     wait_for(lambda: any("10.0.0.2" in line for line in first.events("error")), "the first to say so")
     assert hosts.has("h1", "10.0.0.1", "web")
 
@@ -128,7 +128,7 @@ def test_a_copied_machine_leaves_its_original_alone(hosts: Hosts) -> None:
     copy = hosts.agent("copy", "h1", "10.0.0.2")
     copy.copy_data_of(first)
     copy.start()
-    wait_for(lambda: "remove the file node-id there" in str(copy.figures().get("problem")), "the remedy")
+    wait_for(lambda: "remove the file node-id there" in str(copy.metrics().get("problem")), "the remedy")
     wait_for(lambda: hosts.has("h1", "10.0.0.1", "web"), "the original has its node")
     copy.register("more")
     first.register("other")
@@ -163,12 +163,12 @@ def test_a_service_is_registered_by_the_right_of_its_owner(hosts: Hosts) -> None
     token("agent", {"node": {"h1": "write"}, "node_prefix": {"": "read"}, "service_prefix": {"": "read"}})
     token("web", {"service": {"web": "write"}, "node_prefix": {"": "read"}})
     agent = hosts.agent("first", "h1", "10.0.0.1")
-    (agent.folder / "token").write_text("agent")
+    (agent.directory / "token").write_text("agent")
     agent.configure('token_file = "token"')
 
     def start() -> None:
         agent.start()
-        wait_for(lambda: agent.figures().get("servers_connected"), "the agent to have a server")
+        wait_for(lambda: agent.metrics().get("servers_connected"), "the agent to have a server")
 
     start()
 
@@ -222,7 +222,7 @@ def test_an_agent_of_an_earlier_version_finds_servers_that_its_file_does_not_nam
     (server,) = hosts.cluster.servers
     agent.data.mkdir(mode=0o700)
     (agent.data / "servers.json").write_text(json.dumps({server.client_address: server.keys.public}))
-    config = agent.folder / "agent.toml"
+    config = agent.directory / "agent.toml"
     (gone,) = hosts.cluster.new_ports(1)
     config.write_text(
         config.read_text()

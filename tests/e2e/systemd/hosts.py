@@ -23,21 +23,21 @@ def run(*command: str) -> None:
 
 
 @contextlib.contextmanager
-def layer(folder: Path, below: Sequence[str] = ("/",)) -> Iterator[Path]:
+def layer(directory: Path, below: Sequence[str] = ("/",)) -> Iterator[Path]:
     """A tree of files that begins as those `below`, the uppermost first, and keeps its changes in memory."""
-    folder.mkdir(parents=True)
-    run("mount", "-t", "tmpfs", "tmpfs", str(folder))
+    directory.mkdir(parents=True)
+    run("mount", "-t", "tmpfs", "tmpfs", str(directory))
     try:
         for name in ("upper", "work", "root"):
-            (folder / name).mkdir()
-        options = f"lowerdir={':'.join(below)},upperdir={folder / 'upper'},workdir={folder / 'work'}"
-        run("mount", "-t", "overlay", "overlay", "-o", options, str(folder / "root"))
+            (directory / name).mkdir()
+        options = f"lowerdir={':'.join(below)},upperdir={directory / 'upper'},workdir={directory / 'work'}"
+        run("mount", "-t", "overlay", "overlay", "-o", options, str(directory / "root"))
         try:
-            yield folder / "root"
+            yield directory / "root"
         finally:
-            run("umount", "--lazy", str(folder / "root"))
+            run("umount", "--lazy", str(directory / "root"))
     finally:
-        run("umount", "--lazy", str(folder))
+        run("umount", "--lazy", str(directory))
 
 
 def chrooted(root: Path, script: str, **environment: str) -> None:
@@ -163,7 +163,7 @@ class Host:
 
 
 @contextlib.contextmanager
-def hosts(folder: Path, below: Sequence[str], numbers: dict[str, int]) -> Iterator[dict[str, Host]]:
+def hosts(directory: Path, below: Sequence[str], numbers: dict[str, int]) -> Iterator[dict[str, Host]]:
     """`numbers`: name → last part of its address in 10.0.0.0/24."""
     namespace = f"c{uuid.uuid4().hex[:8]}"
     run("ip", "netns", "add", namespace)
@@ -173,7 +173,7 @@ def hosts(folder: Path, below: Sequence[str], numbers: dict[str, int]) -> Iterat
         run("ip", "-n", namespace, "link", "set", namespace, "up")
         found = {}
         for name, number in numbers.items():
-            root = stack.enter_context(layer(folder / name, below))
+            root = stack.enter_context(layer(directory / name, below))
             found[name] = Host(name, root, namespace, number)
             stack.callback(found[name].close)
         for host in found.values():

@@ -21,20 +21,20 @@ def blocks() -> list[tuple[list[str], str]]:
 
 
 @contextmanager
-def programs(folder: Path) -> Iterator[Path]:
+def programs(directory: Path) -> Iterator[Path]:
     """A layer of files for `installed_hosts`, which any number of hosts may have at once."""
     lines = blocks()[0][1].splitlines()[:LINES_FOR_ALL]
-    with layer(folder) as below:
+    with layer(directory) as below:
         _copy_sources(below / "srv" / "clone")
         chrooted(below, "\n".join(["cd /srv/clone", *lines]))
         yield below.parent / "upper"
 
 
 @contextmanager
-def installed_hosts(folder: Path, programs: Path, numbers: dict[str, int]) -> Iterator[dict[str, Host]]:
+def installed_hosts(directory: Path, programs: Path, numbers: dict[str, int]) -> Iterator[dict[str, Host]]:
     """`numbers`: as for `hosts`."""
     lines = blocks()[0][1].splitlines()[LINES_FOR_ALL:]
-    with hosts(folder, [str(programs), "/"], numbers) as found:
+    with hosts(directory, [str(programs), "/"], numbers) as found:
         for host in found.values():
             host.shell("\n".join(lines))
         yield found

@@ -139,17 +139,17 @@ def test_a_wrong_file_is_tried_once(installed: dict[str, Host], unit: str, file:
 
 def test_the_timer_saves_and_each_change_is_kept(installed: dict[str, Host]) -> None:
     """docs/backup.md, on a host with an agent."""
-    h1, folder = installed["h1"], "/var/lib/coordd-backups"
+    h1, directory = installed["h1"], "/var/lib/coordd-backups"
     root = f"export COORD_TOKEN={installed['alpha'].shell('cat ~/root.token').strip()}\n"
     page = (ROOT / "docs/backup.md").read_text()
     [token, timer] = re.findall(r"^```sh\n(coordctl acl(?:.*\n)*?)(install(?:.*\n)*?)```$", page, re.MULTILINE)[0]
     h1.shell(timer.replace("SECRET OF THIS TOKEN", secret_in(h1.shell(root + token))))
     assert "coordd-backup.timer" in h1.shell("systemctl list-timers")
     h1.shell("systemctl start coordd-backup coordd-backup-log")
-    wait_for(lambda: ".log" in h1.shell(f"ls {folder}"), "a backup with a log")
+    wait_for(lambda: ".log" in h1.shell(f"ls {directory}"), "a backup with a log")
     first = h1.shell(f"{root} coordctl kv put color red --output json")
     h1.shell(f"{root} coordctl kv put color blue")
     index = re.findall(r'"index": ?(\d+)', first)[0]
-    restore = f"{root} coordctl backup restore {folder} --at {index} || true"
+    restore = f"{root} coordctl backup restore {directory} --at {index} || true"
     wait_for(lambda: "restored" in h1.shell(restore), "the log to have both")
     assert h1.shell(f"{root} coordctl kv get color").strip() == "red"

@@ -63,10 +63,10 @@ def moved(programs: Path, answers: Path, tmp_path_factory: pytest.TempPathFactor
         pytest.skip(str(gone))
     with installed_hosts(tmp_path_factory.mktemp("move") / "hosts", programs, {"shop-1": 1}) as found:
         host = found["shop-1"]
-        folders = [TEAM / "consul.d", TEAM / "services"]
-        for folder in folders:
-            shutil.copytree(folder, host.root / "etc" / "consul.d", dirs_exist_ok=True)
-        copy_for_consul(folders, host.root / "srv" / "utf-8")
+        directories = [TEAM / "consul.d", TEAM / "services"]
+        for directory in directories:
+            shutil.copytree(directory, host.root / "etc" / "consul.d", dirs_exist_ok=True)
+        copy_for_consul(directories, host.root / "srv" / "utf-8")
         shutil.copyfile(package, host.root / "srv" / "consul.deb")
         host.shell(CONSUL)
         ask_team(host, "before", answers)

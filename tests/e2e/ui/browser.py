@@ -119,7 +119,7 @@ class Dev:
 
 
 @contextlib.contextmanager
-def dev(folder: Path, *arguments: str) -> Iterator[Dev]:
+def dev(directory: Path, *arguments: str) -> Iterator[Dev]:
     command = [
         sys.executable,
         "-m",
@@ -128,7 +128,7 @@ def dev(folder: Path, *arguments: str) -> Iterator[Dev]:
         "--output",
         "json",
         "--data-dir",
-        str(folder),
+        str(directory),
         *dev_ports(),
         *arguments,
     ]

@@ -8,7 +8,7 @@ from pathlib import Path
 from coordd.client import Client
 from tests.e2e.ui.browser import Dev, browser, dev, resize
 
-FOLDER = Path(__file__).parents[3] / "docs" / "images"
+DIRECTORY = Path(__file__).parents[3] / "docs" / "images"
 VIEWS = {
     "servers": "servers",
     "services": "services",
@@ -41,8 +41,8 @@ def fill(cluster: Dev) -> None:
 
 
 def main() -> None:
-    FOLDER.mkdir(exist_ok=True)
-    with tempfile.TemporaryDirectory() as folder, dev(Path(folder)) as cluster, browser() as driver:
+    DIRECTORY.mkdir(exist_ok=True)
+    with tempfile.TemporaryDirectory() as directory, dev(Path(directory)) as cluster, browser() as driver:
         fill(cluster)
         _write(cluster.agent)
         for (name, view), (kind, (width, height)) in product(VIEWS.items(), SIZES.items()):
@@ -50,7 +50,7 @@ def main() -> None:
             driver.get("about:blank")
             driver.get(f"{cluster.page}#/{view}")
             time.sleep(DRAWN_SECONDS)
-            driver.save_screenshot(str(FOLDER / f"{name}{kind}.png"))
+            driver.save_screenshot(str(DIRECTORY / f"{name}{kind}.png"))
 
 
 def _write(agent: str) -> None:

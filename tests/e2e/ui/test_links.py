@@ -14,19 +14,19 @@ pytestmark = [
 ]
 
 
-ELSEWHERE = {"Node": "elsewhere", "Address": "10.0.0.7"}
+REMOTE = {"Node": "elsewhere", "Address": "10.0.0.7"}
 
 
 @pytest.fixture(scope="module", autouse=True)
 def many(cluster: Dev) -> None:
     """More rows than are drawn at first."""
     for number in range(150):
-        cluster.put("/v1/catalog/register", {**ELSEWHERE, "Service": {"Service": f"many-{number:03}"}})
+        cluster.put("/v1/catalog/register", {**REMOTE, "Service": {"Service": f"many-{number:03}"}})
 
 
 def check(cluster: Dev, name: str, status: str, service: str = "") -> None:
     shown = {"CheckID": name, "Name": name, "Status": status, "ServiceID": service}
-    cluster.put("/v1/catalog/register", {**ELSEWHERE, "Check": shown})
+    cluster.put("/v1/catalog/register", {**REMOTE, "Check": shown})
 
 
 def names(page: Page) -> list[str]:

@@ -1,7 +1,7 @@
 """A rolling upgrade of real servers: the cluster's feature level rises after the last, and no older version comes back.
 
 The "next version" is today's code that supports one level more, at which prefixes can be deleted. The "released version" is
-today's code that supports level 1 only; with `COORDD_RELEASED=FOLDER` it is the source of 7b237d0 in that folder.
+today's code that supports level 1 only; with `COORDD_RELEASED=DIRECTORY` it is the source of 7b237d0 in that folder.
 """
 
 import os
@@ -43,15 +43,15 @@ RELEASED_SOURCE = os.environ.get("COORDD_RELEASED", "")
 def upgrade(cluster: ServerCluster, server: ServerProcess) -> None:
     assert server.stop() == 0
     server.start(preload=NEXT_VERSION)
-    wait_for(lambda: figures(cluster, server).get("feature_level_supported") == NEW, f"{server.name} is up")
+    wait_for(lambda: metrics(cluster, server).get("feature_level_supported") == NEW, f"{server.name} is up")
 
 
-def figures(cluster: ServerCluster, server: ServerProcess) -> dict[str, Any]:
+def metrics(cluster: ServerCluster, server: ServerProcess) -> dict[str, Any]:
     return wait_for(lambda: cluster.info(server), f"figures of {server.name}")
 
 
 def levels(cluster: ServerCluster) -> list[int]:
-    return [figures(cluster, server).get("feature_level", 0) for server in cluster.servers]
+    return [metrics(cluster, server).get("feature_level", 0) for server in cluster.servers]
 
 
 def delete_tree(cluster: ServerCluster, prefix: str) -> str:

@@ -1,6 +1,6 @@
 """New programs through an agent that was not restarted yet: an upgrade begins with the servers.
 
-The "released agent" is today's code that knows the locks of feature level 1 only; with `COORDD_RELEASED=FOLDER` it is the source
+The "released agent" is today's code that knows the locks of feature level 1 only; with `COORDD_RELEASED=DIRECTORY` it is the source
 of 6a3db44 in that folder.
 """
 
@@ -48,8 +48,8 @@ RELEASED_SOURCE = os.environ.get("COORDD_RELEASED", "")
 def agent(cluster: ServerCluster) -> Iterator[AgentProcess]:
     agent = AgentProcess(cluster, "old")
     if RELEASED_SOURCE:
-        folders = ":".join(str(Path(RELEASED_SOURCE) / part) for part in ("coordd", "agent", "cli"))
-        agent.wrapper = ["env", f"PYTHONPATH={folders}"]
+        directories = ":".join(str(Path(RELEASED_SOURCE) / part) for part in ("coordd", "agent", "cli"))
+        agent.wrapper = ["env", f"PYTHONPATH={directories}"]
     agent.start(first="" if RELEASED_SOURCE else RELEASED)
     yield agent
     agent.kill()

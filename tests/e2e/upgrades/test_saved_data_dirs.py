@@ -8,9 +8,9 @@ from coordd.client import Client
 from coordd.messages import query as q
 from tests.e2e.agents import coordctl
 from tests.e2e.cluster import wait_for
-from tests.e2e.saved_data_dirs import FOLDER, KEYS, LOCK, NODE, POLICY, SavedCluster
+from tests.e2e.saved_data_dirs import DIRECTORY, KEYS, LOCK, NODE, POLICY, SavedCluster
 
-FILES = sorted(FOLDER.glob("*.tar.xz"))
+FILES = sorted(DIRECTORY.glob("*.tar.xz"))
 
 
 @pytest.mark.parametrize("file", FILES, ids=[file.name.partition(".")[0] for file in FILES])

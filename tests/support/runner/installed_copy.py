@@ -14,12 +14,12 @@ SOURCES = {"coordd": ROOT / "coordd", "coordd_agent": ROOT / "agent", "coordd_cl
 @functools.cache
 def find_difference() -> str | None:
     """None, or what to do."""
-    for package, folder in SOURCES.items():
+    for package, directory in SOURCES.items():
         spec = find_spec(package)
-        if spec is None or spec.origin is None or (installed := Path(spec.origin).parents[1]) == folder:
+        if spec is None or spec.origin is None or (installed := Path(spec.origin).parents[1]) == directory:
             continue
-        for source in (folder / package).rglob("*.py"):
-            copy = installed / source.relative_to(folder)
+        for source in (directory / package).rglob("*.py"):
+            copy = installed / source.relative_to(directory)
             if not copy.exists() or not filecmp.cmp(source, copy, shallow=False):
                 return (
                     f"{source.relative_to(ROOT)} is not what is installed: `make dev` makes an installation that follows "

@@ -28,15 +28,15 @@ def test_marked(kind): pass
 """
 
 
-def run(folder: Path, source: str, allowed: str, *options: str, ci: str = "true") -> tuple[int, str]:
-    """Run pytest on one module in `folder` under the policy; its exit code and what it printed."""
-    (folder / "conftest.py").write_text(CONFTEST)
-    (folder / "test_it.py").write_text(source)
-    (folder / "allowed.txt").write_text(allowed)
-    (folder / "pytest.ini").write_text("[pytest]\n")
+def run(directory: Path, source: str, allowed: str, *options: str, ci: str = "true") -> tuple[int, str]:
+    """Run pytest on one module in `directory` under the policy; its exit code and what it printed."""
+    (directory / "conftest.py").write_text(CONFTEST)
+    (directory / "test_it.py").write_text(source)
+    (directory / "allowed.txt").write_text(allowed)
+    (directory / "pytest.ini").write_text("[pytest]\n")
     done = subprocess.run(
         [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", "-q", *options],
-        cwd=folder,
+        cwd=directory,
         env={**os.environ, "CI": ci, "PYTHONPATH": str(ROOT), "PYTHONDONTWRITEBYTECODE": "1", **FEW_PLUGINS},
         capture_output=True,
         text=True,

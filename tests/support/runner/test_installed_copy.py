@@ -10,9 +10,9 @@ from tests.support.runner import installed_copy
 
 def test_a_copy_is_compared_with_the_source(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     source, copy = tmp_path / "source", tmp_path / "site-packages"
-    for folder in (source, copy):
-        (folder / "some").mkdir(parents=True)
-        (folder / "some" / "__init__.py").write_text("x = 1\n")
+    for directory in (source, copy):
+        (directory / "some").mkdir(parents=True)
+        (directory / "some" / "__init__.py").write_text("x = 1\n")
     monkeypatch.setattr(installed_copy, "ROOT", tmp_path)
     monkeypatch.setattr(installed_copy, "SOURCES", {"some": source})
     monkeypatch.setattr(

@@ -267,8 +267,8 @@ async def _through(endpoint: Endpoint, readers: Served) -> list[str]:
         access = endpoint.access
         if access.by != "agent":
             return ["-"] * len(TOKENS)
-        rights = [await _authorizer(readers, name) for name in TOKENS]
-        return ["yes" if one.allows(access.resource, "here", access.verb) else "no" for one in rights]
+        permissions = [await _authorizer(readers, name) for name in TOKENS]
+        return ["yes" if one.allows(access.resource, "here", access.verb) else "no" for one in permissions]
     answers = [await _ask(readers if endpoint.method == "GET" else await served(), endpoint, name) for name in TOKENS]
     whole = answers[0]
     assert whole.status not in (403, 404), f"{endpoint.method} {target(endpoint)} fails: {whole}"
@@ -279,7 +279,7 @@ async def _through(endpoint: Endpoint, readers: Served) -> list[str]:
     return [_word(endpoint, one, whole) for one in answers]
 
 
-async def _elsewhere(endpoints: Iterable[Endpoint]) -> AsyncIterator[tuple[str, list[str]]]:
+async def _remote(endpoints: Iterable[Endpoint]) -> AsyncIterator[tuple[str, list[str]]]:
     there = remote_api.Doors(served_with_others, _ask_for, _same)
     for one in endpoints:
         if (one.method, one.path) not in NOT_TRIED:
@@ -290,7 +290,7 @@ async def _elsewhere(endpoints: Iterable[Endpoint]) -> AsyncIterator[tuple[str, 
 
 
 async def _authorizer(made: Served, name: str) -> Authorizer:
-    return made.cluster.rights(name if TOKENS[name] is not None else "")[1]
+    return made.cluster.permissions(name if TOKENS[name] is not None else "")[1]
 
 
 def _word(endpoint: Endpoint, answer: Got, whole: Got) -> str:
@@ -348,8 +348,8 @@ def _found(world: World, name: str) -> Authorizer:
 
 def _others() -> Iterator[tuple[str, list[str]]]:
     """Requests that are neither a command nor a query, asked of a leader. What it then makes of them is another matter."""
-    with tempfile.TemporaryDirectory() as folder:
-        desk = Desk(Path(folder) / "desk", 3)
+    with tempfile.TemporaryDirectory() as directory:
+        desk = Desk(Path(directory) / "desk", 3)
         try:
             desk.lead()
             native.secured(lambda: desk)
@@ -460,7 +460,7 @@ def _possessions() -> Iterator[c.Command]:
 def _claims() -> Iterator[tuple[str, list[str]]]:
     """Each of a server of its own, and with the weakest token first, so that nothing has changed hands before."""
     for label, body in CLAIMS:
-        with tempfile.TemporaryDirectory() as folder, closing(Desk(Path(folder) / "desk", 3)) as desk:
+        with tempfile.TemporaryDirectory() as directory, closing(Desk(Path(directory) / "desk", 3)) as desk:
             _prepare(desk)
             joins = "join token" in label
             told = {
@@ -576,8 +576,8 @@ async def page() -> str:
         ),
     ]
     tables = [(title, note, _table(rows, TOKENS)) for title, note, rows in sections]
-    elsewhere = _table([row async for row in _elsewhere(endpoints)], remote_api.COLUMNS)
-    tables.insert(1, ("Consul's HTTP API, asked for another datacenter", remote_api.NOTE, elsewhere))
+    remote = _table([row async for row in _remote(endpoints)], remote_api.COLUMNS)
+    tables.insert(1, ("Consul's HTTP API, asked for another datacenter", remote_api.NOTE, remote))
     return "\n".join([HEAD, *(f"## {title}\n\n{note}\n\n{table}" for title, note, table in tables)])
 
 
@@ -600,7 +600,7 @@ def _row(cells: Iterable[str]) -> str:
     return f"| {' | '.join(cells)} |"
 
 
-def rights(text: str) -> set[tuple[str, str, str]]:
+def permissions(text: str) -> set[tuple[str, str, str]]:
     """Of a page: section, request, and what each token gets."""
     found = set()
     for section in text.split("\n## ")[1:]:

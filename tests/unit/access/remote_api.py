@@ -33,8 +33,8 @@ class Group(StateCluster):
         super().__init__()
         self._first = first
 
-    def rights(self, token: str) -> tuple[str, Authorizer]:
-        return self._first.rights(token)
+    def permissions(self, token: str) -> tuple[str, Authorizer]:
+        return self._first.permissions(token)
 
     async def _read(self, body: Read, token: str) -> ReadResult:
         return await (self._first if isinstance(body.query, ResolveToken) else super())._read(body, token)
@@ -58,7 +58,7 @@ class Doors:
         found = []
         for place, tokens in PLACES.items():
             answers = [await self._tried(endpoint, place, token) for token in tokens.values()]
-            whole = answers[1 if endpoint.goes_elsewhere and place == JOINED else 2]
+            whole = answers[1 if endpoint.goes_remote and place == JOINED else 2]
             found += [self._word(endpoint, one, whole) for one in answers]
         return found
 

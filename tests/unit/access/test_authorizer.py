@@ -160,7 +160,7 @@ def test_a_denial_says_whose_token_lacks_what() -> None:
         (DENY_ALL, "key", nobody),
     ):
         with pytest.raises(DeniedError) as raised:
-            authorizer.demand(resource, "x", "read")
+            authorizer.require(resource, "x", "read")
         assert raised.value.text.startswith(text)
 
 

@@ -19,7 +19,7 @@ from tests.unit.agent.consul.served import Got
 async def test_who_may_do_what_is_as_the_page_says() -> None:
     """A difference is a right that somebody has won or lost. If that was meant: python -m tests.unit.access.permission_matrix"""
     now, then = await permission_matrix.page(), permission_matrix.PAGE.read_text(encoding="utf-8")
-    assert permission_matrix.rights(now) ^ permission_matrix.rights(then) == set()
+    assert permission_matrix.permissions(now) ^ permission_matrix.permissions(then) == set()
     assert now == then
 
 

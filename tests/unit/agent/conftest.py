@@ -14,9 +14,9 @@ from tests.support.certificates import sign_itself
 @pytest.fixture(scope="session")
 def certificate(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Key and certificate of web.example, which is its own authority."""
-    folder = tmp_path_factory.mktemp("tls")
-    sign_itself(folder / "cert.pem", folder / "key.pem", "web.example", "web.example")
-    return folder / "cert.pem"
+    directory = tmp_path_factory.mktemp("tls")
+    sign_itself(directory / "cert.pem", directory / "key.pem", "web.example", "web.example")
+    return directory / "cert.pem"
 
 
 @pytest.fixture(scope="session")

@@ -6,7 +6,7 @@ import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Iterable
 from typing import Any
 
-from coordd.client import Ask, request_types
+from coordd.client import ClientRequest, request_types
 from coordd.errors import CoorddError, DeniedError, NoLeaderError
 from coordd.messages.client import AgentBeat, BeatTaken, Body, Keepalive, Read, ReadResult, ReplyBody, View
 from coordd.messages.command import CheckDefinition, Command, Deregister, Done, Register, ServiceDefinition
@@ -128,7 +128,7 @@ class FakeCluster:
         assert self.reply is not None
         return self.reply
 
-    async def ask(self, ask: Ask[ReplyBody]) -> ReplyBody:
+    async def ask(self, ask: ClientRequest[ReplyBody]) -> ReplyBody:
         self.asked_with.append((ask.token or "", ask.timeout))
         if isinstance(ask.body, Read) and ask.body.wait_ms:
             await asyncio.sleep(3600)

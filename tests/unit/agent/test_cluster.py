@@ -29,28 +29,28 @@ WEB = ServiceDefinition("web", "web", port=80, tags=("blue",))
 class Server:
     """A cluster of one."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
-        folder.mkdir()
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        directory.mkdir()
         pair = generate()
         raft_port, self.client_port = own_ports(2)
         self.public_key = pair.public
         addresses = f'raft_address = "{HOST}:{raft_port}"\nclient_address = "{HOST}:{self.client_port}"\n'
-        write_key_file(folder / "server.key", pair)
-        (folder / "server.toml").write_text(
+        write_key_file(directory / "server.key", pair)
+        (directory / "server.toml").write_text(
             f'name = "s1"\ncluster_name = "test"\ndata_dir = "data"\nkey_file = "server.key"\nbootstrap = true\n{addresses}'
             f"[[servers]]\nname = \"s1\"\n{addresses}public_key = '''{pair.public}'''\n"
         )
 
     @contextlib.contextmanager
     def running(self) -> Iterator[fork_server.Program]:
-        with (self.folder / "log").open("ab") as log:
-            options = ["--config", str(self.folder / "server.toml")]
+        with (self.directory / "log").open("ab") as log:
+            options = ["--config", str(self.directory / "server.toml")]
             process = fork_server.start("coordd", options, stdout=log.fileno(), stderr=log.fileno())
         try:
             with Client([(f"{HOST}:{self.client_port}", self.public_key)], timeout=30) as client:
                 client.servers()
-            assert process.poll() is None, (self.folder / "log").read_text()
+            assert process.poll() is None, (self.directory / "log").read_text()
             yield process
         finally:
             process.kill()
@@ -63,9 +63,9 @@ def server(tmp_path: Path) -> Server:
 
 
 def an_agent(tmp_path: Path, name: str, server: Server, extra: str = "") -> Agent:
-    folder = tmp_path / name
-    folder.mkdir()
-    agent = Agent(folder, own_ports(1)[0], server.client_port, extra)
+    directory = tmp_path / name
+    directory.mkdir()
+    agent = Agent(directory, own_ports(1)[0], server.client_port, extra)
     lines = agent.config.read_text().replace('"h1"', f'"{name}"').splitlines()
     lines = [f"public_key = '''{server.public_key}'''" if line.startswith("public_key") else line for line in lines]
     agent.config.write_text("\n".join(lines) + "\n")
@@ -91,17 +91,17 @@ def test_one_registers_the_other_resolves(tmp_path: Path, server: Server) -> Non
         nodes = ("h1.node.dc1.coord.", "h2.node.dc1.coord.")
         wait_for(lambda: resolve(h2, "1.0.0.127.in-addr.arpa", "PTR")[0] in nodes)
         wait_for(lambda: resolve(h2, "s1.node.coord") == [HOST])
-        wait_for(lambda: h1.figures()["unsynced"] == 0 and h1.figures()["problem"] == "")
+        wait_for(lambda: h1.metrics()["unsynced"] == 0 and h1.metrics()["problem"] == "")
 
         # No server: the agents still answer for what they know, and say how old it is.
         process.send_signal(signal.SIGKILL)
         process.wait()
-        wait_for(lambda: not any(one.figures()["servers_connected"] for one in (h1, h2)))
+        wait_for(lambda: not any(one.metrics()["servers_connected"] for one in (h1, h2)))
         for _ in range(100):
             assert resolve(h2) == [HOST]
         assert resolve(h2, "never.service.coord") == ["SERVFAIL"]
         h1.ask(RegisterService(ServiceDefinition("late", "late", port=1), ()))
-        assert h2.figures()["cache.service.web"] > 0
+        assert h2.metrics()["cache.service.web"] > 0
 
         # It comes back: they converge again.
         with server.running():
@@ -131,8 +131,8 @@ def test_a_check_that_fails_takes_its_service_out(tmp_path: Path, server: Server
             http.kill()
             http.wait()
             wait_for(lambda: resolve(h1) == ["NXDOMAIN"])
-            assert h1.figures()["checks_critical"] == 1
-            assert h1.figures()["memory_bytes"] < 60 * 1024 * 1024
+            assert h1.metrics()["checks_critical"] == 1
+            assert h1.metrics()["memory_bytes"] < 60 * 1024 * 1024
     finally:
         http.kill()
         http.wait()
@@ -141,7 +141,7 @@ def test_a_check_that_fails_takes_its_service_out(tmp_path: Path, server: Server
 def test_requests_go_through_the_agent_with_the_callers_token(tmp_path: Path, server: Server) -> None:
     h1 = an_agent(tmp_path, "h1", server)
     with server.running(), h1.running(), Client(agent=f"ipc://{h1.socket}", timeout=60) as client:
-        wait_for(lambda: h1.figures()["unsynced"] == 0)  # its node is in the catalog
+        wait_for(lambda: h1.metrics()["unsynced"] == 0)  # its node is in the catalog
         client.kv_put("k", b"v")
         assert client.kv_get("k").value == b"v"
         with client.lock("nightly", ttl=600, node="h1") as lock:
@@ -156,13 +156,13 @@ def test_without_a_valid_token_it_says_so_and_answers_from_its_cache(tmp_path: P
     h1 = an_agent(tmp_path, "h1", server, f'token_file = "{token_file}"')
     with server.running(), h1.running() as process:
         h1.ask(RegisterService(WEB, ()))
-        wait_for(lambda: resolve(h1) == [HOST] and h1.figures().get("acl_enabled") is False)
+        wait_for(lambda: resolve(h1) == [HOST] and h1.metrics().get("acl_enabled") is False)
         secret = bootstrap(server)
-        wait_for(lambda: h1.figures()["token"] == "denied")
+        wait_for(lambda: h1.metrics()["token"] == "denied")
         assert resolve(h1) == [HOST]
         token_file.write_text(secret)
         process.send_signal(signal.SIGHUP)
-        wait_for(lambda: h1.figures()["token"] == "valid" and h1.figures()["acl_enabled"] is True)
+        wait_for(lambda: h1.metrics()["token"] == "valid" and h1.metrics()["acl_enabled"] is True)
         h1.ask(RegisterService(ServiceDefinition("more", "more"), ()))
         wait_for(lambda: resolve(h1, "more.service.coord") == [HOST])
     warnings = [line["event"] for line in h1.lines() if line["level"] == "warning"]

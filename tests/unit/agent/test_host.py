@@ -16,7 +16,7 @@ from coordd.server.leader.heartbeats import Position as ServerPosition
 from coordd.types import ServerId
 from coordd.version import version
 from coordd_agent.catalog import host as module
-from coordd_agent.catalog.heartbeats import LEAST_PAUSE_S, Position
+from coordd_agent.catalog.heartbeats import MIN_PAUSE_S, Position
 from coordd_agent.catalog.host import Host, describe_node
 from coordd_agent.settings import AgentSettings, HttpSettings, ServerEntry
 from tests.unit.agent.fakes import FakeCluster, eventually, running
@@ -190,23 +190,23 @@ async def test_the_catalog_is_told_seldom_and_only_of_moves() -> None:
     assert cluster.commands == []
     for _ in range(20):
         position.answered(BeatTaken(1000, "s1", ORIGIN), 0.010)
-    beat = position.added_to(AgentBeat("n1"))
-    assert (beat.node, beat.measured_server, beat.round_trip_us) == ("n1", "s1", 10_000)
+    heartbeat = position.added_to(AgentBeat("n1"))
+    assert (heartbeat.node, heartbeat.measured_server, heartbeat.round_trip_us) == ("n1", "s1", 10_000)
     await position.report(1.0)
     assert cluster.commands == []
     now += 15.0
     await position.report(1.0)
-    assert cluster.commands == [UpdateCoordinates((("n1", beat.coordinate or ORIGIN),))]
+    assert cluster.commands == [UpdateCoordinates((("n1", heartbeat.coordinate or ORIGIN),))]
     for _ in range(20):
         position.answered(BeatTaken(1000, "s1", ORIGIN), 0.100)
     await position.report(1.0)
-    now += LEAST_PAUSE_S
+    now += MIN_PAUSE_S
     cluster.fault = lambda thing: ConflictError("not until every server has been upgraded")
     await position.report(1.0)
     assert len(cluster.commands) == 1
     cluster.up()
     for _ in range(2):
-        now += LEAST_PAUSE_S
+        now += MIN_PAUSE_S
         await position.report(1.0)
     assert len(cluster.commands) == 2
 

@@ -11,7 +11,7 @@ from coordd.messages.command import CheckDefinition, ServiceDefinition
 from coordd.messages.query import CheckInfo, Health, HealthEntry, NodeInfo, ServiceHealth, ServiceInfo, TokenRules
 from coordd_agent.access.authorizers import Authorizers
 from coordd_agent.cluster.cache import Cache
-from coordd_agent.cluster.disk_cache import FILE, MOST_BYTES, LastKnown
+from coordd_agent.cluster.disk_cache import FILE, MAX_BYTES, LastKnown
 from coordd_agent.settings import CacheSettings
 from tests.unit.agent.fakes import FakeCluster, eventually, running
 
@@ -27,23 +27,23 @@ def health(service: str = "web", output: str = "a password") -> Health:
 class Agent:
     """The parts of one that take part, in a task group."""
 
-    def __init__(self, folder: Path, group: asyncio.TaskGroup, token: str = "of dns") -> None:
+    def __init__(self, directory: Path, group: asyncio.TaskGroup, token: str = "of dns") -> None:
         self.cluster = FakeCluster()
         self.cluster_id = ""
         self.was_held = self.was_held_before = False
         self.cluster.rules = TokenRules("a", True, False, ('{"service_prefix": {"": "read"}}',), salt="salt")
         self.cache = Cache(self.cluster, CacheSettings(), group.create_task)
         self.authorizers = Authorizers(self.cluster)
-        self.known = LastKnown(folder, self.cache, self.authorizers, lambda: (token, {token, "own"}), self, self)
+        self.known = LastKnown(directory, self.cache, self.authorizers, lambda: (token, {token, "own"}), self, self)
 
     def cut_off(self) -> None:
         self.cluster.down()
         self.authorizers._connects_until = 0.0
 
 
-async def run_once(folder: Path, **views: Health) -> None:
+async def run_once(directory: Path, **views: Health) -> None:
     async with running() as group:
-        agent = Agent(folder, group)
+        agent = Agent(directory, group)
         agent.cluster.values = {
             WEB: health(),
             LENT: health(),
@@ -55,7 +55,7 @@ async def run_once(folder: Path, **views: Health) -> None:
         agent.cluster_id = "c1"
         agent.was_held = True
         agent.known.changed()
-        await eventually(lambda: (folder / FILE).exists())
+        await eventually(lambda: (directory / FILE).exists())
 
 
 async def test_views_and_rights_survive_a_restart_without_servers(tmp_path: Path) -> None:
@@ -88,8 +88,8 @@ async def test_another_token_does_not_see_what_was_kept(tmp_path: Path) -> None:
 async def test_the_file_is_bounded_and_a_damaged_one_is_left_out(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    await run_once(tmp_path, big=health("x" * MOST_BYTES))
-    assert (tmp_path / FILE).stat().st_size < MOST_BYTES
+    await run_once(tmp_path, big=health("x" * MAX_BYTES))
+    assert (tmp_path / FILE).stat().st_size < MAX_BYTES
     (tmp_path / FILE).write_text("{")
     async with running() as group:
         agent = Agent(tmp_path, group)

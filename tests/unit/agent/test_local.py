@@ -70,7 +70,7 @@ def cluster() -> FakeCluster:
 
 
 @contextlib.asynccontextmanager
-async def local_socket(folder: Path, cluster: FakeCluster) -> AsyncIterator[tuple[Own, Relay, AsyncClient]]:
+async def local_socket(directory: Path, cluster: FakeCluster) -> AsyncIterator[tuple[Own, Relay, AsyncClient]]:
     own = Own()
     with contextlib.ExitStack() as after:
         async with running() as group:
@@ -79,10 +79,10 @@ async def local_socket(folder: Path, cluster: FakeCluster) -> AsyncIterator[tupl
                 cluster, Subscriptions(cluster, group.create_task), Authorizers(cluster), own, group.create_task
             )
             own.waiting = lambda: requests.waiting
-            local = LocalSocket(folder / "agent.sock", requests, agent_info, relay, group.create_task)
+            local = LocalSocket(directory / "agent.sock", requests, agent_info, relay, group.create_task)
             after.callback(local.close)
             group.create_task(local.run())
-            async with AsyncClient(agent=f"ipc://{folder / 'agent.sock'}", token="secret", timeout=60) as client:
+            async with AsyncClient(agent=f"ipc://{directory / 'agent.sock'}", token="secret", timeout=60) as client:
                 yield own, relay, client
 
 

@@ -49,8 +49,8 @@ async def test_lines_are_read_once_by_level_and_waited_for() -> None:
 
 
 async def test_who_reads_slowly_is_told_what_is_missing(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(log_monitor, "MOST_LINES", 2)
-    monkeypatch.setattr(log_monitor, "MOST_CHARACTERS", 10)
+    monkeypatch.setattr(log_monitor, "MAX_LINES", 2)
+    monkeypatch.setattr(log_monitor, "MAX_CHARACTERS", 10)
     recent = RecentLog()
     try:
         for number in range(5):

@@ -55,12 +55,12 @@ class Agent:
     first = ""
     """Python code that runs before the program."""
 
-    def __init__(self, folder: Path, port: int, servers_port: int, extra: str = "") -> None:
-        self.folder, self.port = folder, port
-        self.config = folder / "agent.toml"
-        self.log = folder / "log"
-        self.socket = folder / "agent.sock"
-        (folder / "services.d").mkdir()
+    def __init__(self, directory: Path, port: int, servers_port: int, extra: str = "") -> None:
+        self.directory, self.port = directory, port
+        self.config = directory / "agent.toml"
+        self.log = directory / "log"
+        self.socket = directory / "agent.sock"
+        (directory / "services.d").mkdir()
         self.config.write_text(
             f'node = "h1"\naddress = "{HOST}"\ndata_dir = "data"\nlocal_socket = "agent.sock"\n'
             f'services_dir = "services.d"\n{extra}\n'
@@ -111,7 +111,7 @@ class Agent:
         reply = self.ask(ListLocalServices())
         return {one.service.id for one in reply.value.entries[0].services}
 
-    def figures(self) -> dict[str, Any]:
+    def metrics(self) -> dict[str, Any]:
         return self.ask(InfoRequest()).figures
 
 
@@ -121,9 +121,9 @@ def agent(tmp_path: Path) -> Agent:
     return Agent(tmp_path, port, nobodys_port)
 
 
-def digest(folder: Path) -> dict[str, str]:
-    files = sorted(path for path in folder.rglob("*") if path.is_file())
-    return {str(path.relative_to(folder)): hashlib.sha256(path.read_bytes()).hexdigest() for path in files}
+def digest(directory: Path) -> dict[str, str]:
+    files = sorted(path for path in directory.rglob("*") if path.is_file())
+    return {str(path.relative_to(directory)): hashlib.sha256(path.read_bytes()).hexdigest() for path in files}
 
 
 def test_dns_and_http_are_answered_at_all_their_addresses(agent: Agent) -> None:
@@ -141,7 +141,7 @@ def test_dns_and_http_are_answered_at_all_their_addresses(agent: Agent) -> None:
             connection.request("GET", "/v1/status/leader")
             assert connection.getresponse().status == 500  # there is none
             connection.close()
-        assert agent.figures()["dns_address"] == f"{HOST}:{agent.port}"
+        assert agent.metrics()["dns_address"] == f"{HOST}:{agent.port}"
 
 
 def test_life_without_servers(agent: Agent) -> None:
@@ -160,12 +160,12 @@ def test_life_without_servers(agent: Agent) -> None:
         assert agent.checks()["_service_maintenance:web"] == "critical"
         agent.ask(SetMaintenance("web"))
         wait_for(lambda: agent.checks() == {"service:web": "passing", "service:web:2": "passing"})
-        figures = agent.figures()
-        assert figures["kind"] == "agent"
-        assert figures["dns_address"] == f"{HOST}:{agent.port}"
-        assert figures["servers_connected"] is False
-        assert figures["dns_servfail"] == 2
-        assert figures["memory_bytes"] < 80 * 1024 * 1024
+        metrics = agent.metrics()
+        assert metrics["kind"] == "agent"
+        assert metrics["dns_address"] == f"{HOST}:{agent.port}"
+        assert metrics["servers_connected"] is False
+        assert metrics["dns_servfail"] == 2
+        assert metrics["memory_bytes"] < 80 * 1024 * 1024
         process.send_signal(signal.SIGTERM)
         assert process.wait(timeout=START_S) == 0
     assert not agent.socket.exists()
@@ -194,19 +194,19 @@ def test_registrations_survive_a_kill(agent: Agent) -> None:
         agent.ask(RegisterService(ServiceDefinition("db", "db"), ()))
         agent.ask(DeregisterService("db"))
         agent.ask(UpdateTtlCheck("service:web", "warning", "so so"))
-        saved = agent.folder / "data" / "ttl-reports.json"
+        saved = agent.directory / "data" / "ttl-reports.json"
         wait_for(lambda: saved.exists() and b"so so" in saved.read_bytes())
-        node_id = (agent.folder / "data" / "node-id").read_text()
+        node_id = (agent.directory / "data" / "node-id").read_text()
         process.kill()
         process.wait()
     with agent.running():
         assert agent.services() == {"web"}
         assert agent.checks() == {"service:web": "warning"}
-        assert (agent.folder / "data" / "node-id").read_text() == node_id
+        assert (agent.directory / "data" / "node-id").read_text() == node_id
 
 
 def test_sighup_reads_service_files_and_keeps_what_is_good(agent: Agent) -> None:
-    file = agent.folder / "services.d" / "web.toml"
+    file = agent.directory / "services.d" / "web.toml"
     with agent.running() as process:
         file.write_text('[[services]]\nname = "web"\n')
         process.send_signal(signal.SIGHUP)
@@ -272,11 +272,11 @@ def test_wrong_configuration(agent: Agent, change: tuple[str, str], code: int, c
     ended, sentence = agent.fail()
     assert ended == code
     assert complaint in sentence
-    assert not (agent.folder / "data").exists()
+    assert not (agent.directory / "data").exists()
 
 
 def test_damaged_registrations_are_left_as_they_are(agent: Agent) -> None:
-    data = agent.folder / "data"
+    data = agent.directory / "data"
     data.mkdir()
     (data / "services.json").write_text("{")
     (data / "node-id").write_text("id")

@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 
 from coordd.access.authorizer import Authorizer
-from coordd.client import Ask, request_types
+from coordd.client import ClientRequest, request_types
 from coordd.errors import BusyError, CoorddError, DeniedError, NoLeaderError, TransportError
 from coordd.messages.client import Consistency, Ok, Read, ReadResult, ReplyBody, Written
 from coordd.messages.command import AclBootstrap, KvPut, ServiceDefinition
@@ -20,7 +20,7 @@ from coordd_agent.access import authorizers as authorizers_module
 from coordd_agent.access.authorizers import Authorizers
 from coordd_agent.cluster import shared_reads as reads_module
 from coordd_agent.cluster import subscriptions as subscriptions_module
-from coordd_agent.cluster.remote import Distant
+from coordd_agent.cluster.remote import Remote
 from coordd_agent.cluster.shared_reads import SharedReads
 from coordd_agent.cluster.subscriptions import Subscriptions
 from coordd_agent.requests import dispatch as requests_module
@@ -233,7 +233,7 @@ async def test_callers_that_one_change_wakes_read_in_turn(monkeypatch: pytest.Mo
 
 
 async def test_a_read_that_cannot_be_encoded_is_answered_with_an_error() -> None:
-    shared = SharedReads(Distant(StateCluster(), "dc2"))
+    shared = SharedReads(Remote(StateCluster(), "dc2"))
     error = await asyncio.wait_for(shared.join(Read(KvGet("\ud800")), "", 5).future(), 5)
     assert isinstance(error, CoorddError)
     assert "internal error" in str(error)
@@ -298,12 +298,12 @@ async def test_only_a_few_tokens_at_a_time_are_asked_for_management() -> None:
     asked = reads(cluster)
     wrong = [authorizers.proves_management(f"wrong {number}") for number in range(100)]
     assert not any(await asyncio.gather(*wrong))
-    assert reads(cluster) - asked <= 2 * authorizers_module.MOST_ASKED  # of any server, then of the leader
+    assert reads(cluster) - asked <= 2 * authorizers_module.MAX_ASKED  # of any server, then of the leader
 
 
 async def test_a_token_that_only_the_leader_knows_yet_may_be_used() -> None:
     class Lagging(StateCluster):
-        async def ask(self, ask: Ask[Any]) -> Any:
+        async def ask(self, ask: ClientRequest[Any]) -> Any:
             if isinstance(ask.body, Read) and ask.body.consistency == "stale":
                 raise DeniedError("ACL token not found")
             return await super().ask(ask)
@@ -322,7 +322,7 @@ async def test_two_reads_of_a_kind_overlap_and_a_third_waits_for_them(monkeypatc
     async with asked() as (requests, cluster, _):
         answered = asyncio.Event()
 
-        async def ask(ask: Ask[ReadResult]) -> ReadResult:
+        async def ask(ask: ClientRequest[ReadResult]) -> ReadResult:
             cluster.bodies.append(ask.body)
             await answered.wait()
             return ReadResult(1, KvPairs(()))

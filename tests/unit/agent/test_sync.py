@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from coordd.client.request_types import Ask
+from coordd.client.request_types import ClientRequest
 from coordd.errors import ConflictError, DeniedError, InvalidError
 from coordd.messages import levels
 from coordd.messages.client import Written
@@ -28,10 +28,10 @@ from coordd.messages.command import (
 from coordd.messages.local import CheckSpec
 from coordd.messages.query import NodeCatalog, NodeInfo
 from coordd.services.check_kinds import CONFLICT_CHECK, REFUSED_CHECK
-from coordd_agent.catalog.anti_entropy import Syncer
+from coordd_agent.catalog.anti_entropy import AntiEntropy
 from coordd_agent.catalog.diff import (
-    LEAST_S,
-    MOST_S,
+    MAX_S,
+    MIN_S,
     CatalogCopy,
     Item,
     LocalNode,
@@ -199,14 +199,14 @@ def test_apart_keeps_a_service_with_its_checks() -> None:
 # --- the task ---------------------------------------------------------------------------------------------------------
 
 
-def a_syncer(cluster: FakeCluster, registry: Registry, **settings: float) -> Syncer:
-    syncer = Syncer(NODE, registry, cluster, SyncSettings(**settings), AgentRun("run1"))
+def a_syncer(cluster: FakeCluster, registry: Registry, **settings: float) -> AntiEntropy:
+    syncer = AntiEntropy(NODE, registry, cluster, SyncSettings(**settings), AgentRun("run1"))
     registry._on_change = lambda ids: syncer.changed()
     return syncer
 
 
 @contextlib.asynccontextmanager
-async def syncing(cluster: FakeCluster, registry: Registry, **settings: float) -> AsyncIterator[Syncer]:
+async def syncing(cluster: FakeCluster, registry: Registry, **settings: float) -> AsyncIterator[AntiEntropy]:
     syncer = a_syncer(cluster, registry, **settings)
     async with running(syncer.run()):
         yield syncer
@@ -311,7 +311,7 @@ async def test_tags_that_others_changed_stay_until_the_service_is_registered_ane
 async def test_one_denied_service_does_not_hold_up_the_others(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("coordd_agent.catalog.diff.LEAST_S", 0.01)
+    monkeypatch.setattr("coordd_agent.catalog.diff.MIN_S", 0.01)
     cluster, registry = FakeCluster(), registered(WEB, ServiceDefinition("secret", "secret"))
     attempts: list[object] = []
 
@@ -342,7 +342,7 @@ async def test_an_agent_that_replaces_another_says_nothing_at_first(
 ) -> None:
     """The former one counts as alive for some seconds after its end."""
     monkeypatch.setattr("coordd_agent.catalog.anti_entropy._REPLACED_S", patience)
-    monkeypatch.setattr("coordd_agent.catalog.diff.LEAST_S", 0.01)
+    monkeypatch.setattr("coordd_agent.catalog.diff.MIN_S", 0.01)
     cluster, registry = FakeCluster(), registered(WEB)
     cluster.node = NodeInfo("h1", "10.0.0.9", "another", {}, {}, 1, 1)
     tried: list[object] = []
@@ -364,7 +364,7 @@ async def test_a_service_that_no_token_may_change_does_not_mislead_others(
     event: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The program's own token has ended, and that of the agent is for the node alone."""
-    monkeypatch.setattr("coordd_agent.catalog.diff.LEAST_S", 0.01)
+    monkeypatch.setattr("coordd_agent.catalog.diff.MIN_S", 0.01)
     cluster, registry = FakeCluster(), Registry()
     put_service(registry, WEB, [CheckSpec(tcp="h:1")])
     registry.report("service:web", "passing", "")
@@ -509,7 +509,7 @@ class _OwnersCluster(FakeCluster):
             DeniedError("no") if isinstance(thing, Register) and (thing.services or thing.checks) else None
         )
 
-    async def ask(self, ask: Ask[Any]) -> Any:
+    async def ask(self, ask: ClientRequest[Any]) -> Any:
         fault, self.fault = self.fault, lambda thing: None
         try:
             return ask.result(Written(await self.write(command_decoder.decode(ask.body.command))))
@@ -520,7 +520,7 @@ class _OwnersCluster(FakeCluster):
 async def test_what_is_registered_with_its_owners_token_is_counted_and_spares_outputs() -> None:
     cluster, registry = _OwnersCluster(), Registry()
     registry.adopt(register(registry.registered, WEB, [CheckSpec(tcp="h:1")], token="owner"))
-    syncer = Syncer(NODE, registry, cluster, SyncSettings(), AgentRun("run1"))
+    syncer = AntiEntropy(NODE, registry, cluster, SyncSettings(), AgentRun("run1"))
     async with running(syncer.run()):
         pushed = await syncer.push(10, "web")
         assert (pushed.problem, pushed.index) == ("", cluster._index)
@@ -549,8 +549,8 @@ def test_pauses_grow_and_have_a_limit() -> None:
         assert refusals.begin_round(lambda item: "definition", now) == {ITEM}
         now = refusals.next_attempt
         assert refusals.begin_round(lambda item: "definition", now) == frozenset()
-    assert pauses[:3] == [LEAST_S, LEAST_S * 2, LEAST_S * 4]
-    assert pauses[-1] == MOST_S
+    assert pauses[:3] == [MIN_S, MIN_S * 2, MIN_S * 4]
+    assert pauses[-1] == MAX_S
 
 
 def test_a_changed_definition_is_tried_at_once() -> None:
@@ -563,7 +563,7 @@ def test_a_changed_definition_is_tried_at_once() -> None:
 def test_what_is_tried_again_counts_as_refused_until_there_is_an_answer() -> None:
     refusals = Refusals()
     refusals.add(ITEM, "definition", ERROR, 0.0)
-    assert refusals.begin_round(lambda item: "definition", LEAST_S) == frozenset()
+    assert refusals.begin_round(lambda item: "definition", MIN_S) == frozenset()
     assert refusals.error_of(ITEM) is ERROR
     refusals.end_round()
     assert refusals.error_of(ITEM) is None

@@ -15,13 +15,13 @@ from coordd.messages.archive import ArchiveInfo
 
 INFO = ArchiveInfo(7, 2, 0, 2, False, "test")
 SESSION = ["alive", "", "", 1000, 0, "release", "[]", "[]", 1, 1]
-PORTIONS = [msgspec.msgpack.encode([["kv", [[f"k{n}", 0, 1, 1, 0, 1, "", bytes(n)]]]]) for n in range(3)]
+CHUNKS = [msgspec.msgpack.encode([["kv", [[f"k{n}", 0, 1, 1, 0, 1, "", bytes(n)]]]]) for n in range(3)]
 
 
 def packed() -> bytes:
     writer, out = ArchiveWriter(io.BytesIO()), io.BytesIO()
-    for portion in PORTIONS:
-        writer.add(portion)
+    for chunk in CHUNKS:
+        writer.add(chunk)
     writer.finish(INFO, out)
     return out.getvalue()
 
@@ -29,7 +29,7 @@ def packed() -> bytes:
 def test_what_is_written_is_read() -> None:
     archive = read(io.BytesIO(packed()), io.BytesIO())
     assert (archive.meta.info, archive.meta.index, archive.meta.rows) == (INFO, 7, {"kv": 3})
-    assert list(archive.portions()) == list(archive.portions()) == PORTIONS
+    assert list(archive.chunks()) == list(archive.chunks()) == CHUNKS
     assert packed() == packed()
 
 
@@ -41,12 +41,12 @@ def test_a_key_whose_session_is_not_there_comes_back_free() -> None:
 
     writer, out = ArchiveWriter(io.BytesIO()), io.BytesIO()
     written = [kv("alive", "gone", ""), msgspec.msgpack.encode([["sessions", [SESSION]]])]
-    for portion in written:
-        writer.add(portion)
+    for chunk in written:
+        writer.add(chunk)
     writer.finish(INFO, out)
     archive = read(io.BytesIO(out.getvalue()), io.BytesIO())
-    assert list(archive.portions()) == [kv("alive", "", ""), written[1]]
-    assert list(archive.portions(others=True)) == written
+    assert list(archive.chunks()) == [kv("alive", "", ""), written[1]]
+    assert list(archive.chunks(others=True)) == written
 
 
 def test_archives_of_groups_follow_the_first_one() -> None:
@@ -79,8 +79,8 @@ def test_keys_leave_their_sessions_behind() -> None:
     archive = writer.unpacked(INFO)
 
     def found(*, others: bool) -> dict[str, list[str]]:
-        (portion,) = archive.portions_with(lambda key: key != "c", others=others)
-        return {table: [f"{row[0]} {row[-2]}" for row in rows] for table, rows in msgspec.msgpack.decode(portion)}
+        (chunk,) = archive.chunks_with(lambda key: key != "c", others=others)
+        return {table: [f"{row[0]} {row[-2]}" for row in rows] for table, rows in msgspec.msgpack.decode(chunk)}
 
     assert found(others=False) == {"kv": ["a "]}
     assert found(others=True) == {"kv": ["a alive", "b ends"], "sessions": ["alive 1", "ends 1"]}

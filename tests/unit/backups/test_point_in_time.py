@@ -23,8 +23,8 @@ from tests.unit.state.backups.exported import export_of
 def saved(machine: Machine, file: Path, *, whole: bool = True, ahead: int = 0) -> Archive:
     """`ahead`: by how much the leader's clock is."""
     writer, export = ArchiveWriter(io.BytesIO()), export_of(machine, whole=whole)
-    while portion := export.next():
-        writer.add(portion, other=export.other)
+    while chunk := export.next():
+        writer.add(chunk, other=export.other)
     export.close()
     with file.open("wb") as out:
         writer.finish(msgspec.structs.replace(export.info, time=export.info.time + ahead), out)
@@ -39,7 +39,7 @@ def test_a_loaded_state_goes_on_as_the_one_that_was_saved(tmp_path: Path) -> Non
     for cut in range(20, len(entries), len(entries) // 6):
         machine.apply(machine.applied + 1, entries[machine.applied : cut])
         archive = saved(machine, tmp_path / "a.snap")
-        loaded = load(tmp_path / f"{cut}.db", archive.portions(others=True))
+        loaded = load(tmp_path / f"{cut}.db", archive.chunks(others=True))
         assert f"{loaded.digest:032x}" == recorded[cut - 1].digest
         loaded.apply(cut + 1, entries[cut:])
         assert f"{loaded.digest:032x}" == recorded[-1].digest
@@ -75,8 +75,8 @@ def backup(machine: Machine, tmp_path: Path) -> Path:
     return file
 
 
-def value_at(moment: Moment, backup: Path, folder: Path) -> tuple[int, bytes]:
-    work = folder / "work"
+def value_at(moment: Moment, backup: Path, directory: Path) -> tuple[int, bytes]:
+    work = directory / "work"
     work.mkdir()
     archive = read(io.BytesIO(backup.read_bytes()), io.BytesIO())
     found = state_at(moment, backup, archive, work, io.BytesIO())
@@ -118,8 +118,8 @@ def test_a_clock_that_was_wrong_for_a_while_changes_nothing(machine: Machine, tm
         log.append([put(b"%d" % number, number * 10 * SECOND)], lag)
     log.close()
     for number in range(2, 6):
-        (folder := tmp_path / str(number)).mkdir()
-        assert value_at(Moment(time=number * 10 * SECOND), file, folder) == (number, b"%d" % number)
+        (directory := tmp_path / str(number)).mkdir()
+        assert value_at(Moment(time=number * 10 * SECOND), file, directory) == (number, b"%d" % number)
 
 
 @pytest.mark.parametrize(
@@ -140,9 +140,9 @@ def test_a_time_over_which_a_clock_has_jumped_is_refused(
         log.append([put(b"%d" % number, number * 10 * SECOND)], lag)
     log.close()
     for number, time in enumerate(unknown):
-        (folder := tmp_path / str(number)).mkdir()
+        (directory := tmp_path / str(number)).mkdir()
         with pytest.raises(InvalidError, match=r"clock jumped behind index .* name an index"):
-            value_at(Moment(time=time), file, folder)
+            value_at(Moment(time=time), file, directory)
 
 
 def test_a_backup_that_was_made_while_a_clock_was_ahead_is_gone_on_from(machine: Machine, tmp_path: Path) -> None:

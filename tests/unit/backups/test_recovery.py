@@ -13,7 +13,7 @@ from coordd.errors import ConflictError, CoorddError, InUseError, InvalidError, 
 from coordd.messages.command import KvPut, encode
 from coordd.messages.entry import CommandHeader, encode_command, encode_configuration
 from coordd.messages.query import ResolveToken, TokenRules
-from coordd.recovery import FolderContent, Survivor, found_anew, look, plan
+from coordd.recovery import DirectoryContent, Survivor, found_anew, look, plan
 from coordd.state.machine import Machine
 from coordd.storage import identity as identities
 from coordd.storage.log_store import LogStore
@@ -36,8 +36,8 @@ def other(number: int) -> Member:
 class Disk:
     """The folder of server s1, stopped, with a log of five entries."""
 
-    def __init__(self, folder: Path) -> None:
-        self.config, self.data = folder / "server.toml", folder / "data"
+    def __init__(self, directory: Path) -> None:
+        self.config, self.data = directory / "server.toml", directory / "data"
         self.config.write_text(
             f'name = "s1"\ncluster_name = "test"\ndata_dir = "{self.data}"\nkey_file = "key"\n'
             'raft_address = "10.0.0.1:8310"\nclient_address = "10.0.0.1:8311"\n'
@@ -53,7 +53,7 @@ class Disk:
         store.write([LogWrite(1, HardState(3, None, 4), LogSlice(1, entries, ((1, 1), (2, 3))))])
         store.close()
 
-    def look(self) -> FolderContent:
+    def look(self) -> DirectoryContent:
         return look(self.config)
 
     def files(self) -> dict[str, bytes]:
@@ -78,9 +78,9 @@ def test_a_look_tells_what_there_is_and_changes_nothing(disk: Disk) -> None:
 
 
 def test_a_groups_server_is_looked_at_like_any_other(tmp_path: Path) -> None:
-    folder = tmp_path / "groups" / "metrics-7"
-    folder.mkdir(parents=True)
-    disk = Disk(folder)
+    directory = tmp_path / "groups" / "metrics-7"
+    directory.mkdir(parents=True)
+    disk = Disk(directory)
     first = '[first_cluster]\nname = "main"\ncluster_id = "c1"\ntoken = "t"\nservers = []\n'
     disk.config.write_text(disk.config.read_text() + first)
     assert disk.look().configuration == disk.configuration
@@ -112,7 +112,7 @@ def test_a_removed_server_is_no_survivor(disk: Disk) -> None:
 # --- deciding ---------------------------------------------------------------------------------------------------------
 
 
-def five(disk: Disk) -> FolderContent:
+def five(disk: Disk) -> DirectoryContent:
     """As if s1 were one of five."""
     members = (*disk.configuration.members, other(4), other(5))
     return msgspec.structs.replace(
@@ -231,9 +231,9 @@ def test_what_is_damaged_or_has_changed_is_refused_as_it_is(disk: Disk) -> None:
 @pytest.mark.parametrize("repair", [lambda disk: found_anew(disk.look()), lambda disk: forget_log(disk.data, "s1")])
 def test_what_root_does_leaves_files_that_the_server_can_open(repair) -> None:
     with tempfile.TemporaryDirectory() as name:
-        folder = Path(name)
-        folder.chmod(0o755)  # pytest's own folders are closed to others
-        disk = Disk(folder)
+        directory = Path(name)
+        directory.chmod(0o755)  # pytest's own folders are closed to others
+        disk = Disk(directory)
         for path in (disk.data, *disk.data.iterdir()):
             os.chown(path, NOBODY, NOBODY)
         repair(disk)

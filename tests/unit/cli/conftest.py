@@ -22,9 +22,9 @@ def environment(tmp_path: Path) -> dict[str, str]:
 @pytest.fixture
 def short_folder() -> Iterator[Path]:
     """Paths of sockets are limited to 107 bytes; pytest's own folders are long."""
-    folder = Path(tempfile.mkdtemp(prefix="coordd-test-", dir="/tmp"))
-    yield folder
-    shutil.rmtree(folder)
+    directory = Path(tempfile.mkdtemp(prefix="coordd-test-", dir="/tmp"))
+    yield directory
+    shutil.rmtree(directory)
 
 
 @pytest.fixture

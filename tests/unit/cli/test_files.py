@@ -92,12 +92,12 @@ def test_what_root_makes_in_a_services_folder_is_the_services(tmp_path: Path, en
     """As /etc/coordd is root's, with the group of the user as whom coordd runs."""
     user = next(one for one in pwd.getpwall() if one.pw_uid and grp.getgrgid(one.pw_gid).gr_name == one.pw_name)
     theirs, own = tmp_path / "theirs", tmp_path / "own"
-    for folder, group in ((theirs, user.pw_gid), (own, 0)):
-        folder.mkdir()
-        os.chown(folder, 0, group)
+    for directory, group in ((theirs, user.pw_gid), (own, 0)):
+        directory.mkdir()
+        os.chown(directory, 0, group)
         for words in (("tls", "ca", "create"), ("tls", "cert", "create", "h1")):
-            assert coordctl(*words, "--dir", str(folder), environment=environment).returncode == 0
-        assert coordctl("keys", "generate", "--out", str(folder / "key"), environment=environment).returncode == 0
+            assert coordctl(*words, "--dir", str(directory), environment=environment).returncode == 0
+        assert coordctl("keys", "generate", "--out", str(directory / "key"), environment=environment).returncode == 0
     owners = {path.name: (path.stat().st_uid, path.stat().st_mode & 0o777) for path in theirs.iterdir()}
     assert owners["h1-key.pem"] == owners["key"] == (user.pw_uid, 0o600)
     assert owners["h1.pem"] == (user.pw_uid, 0o644)
@@ -108,9 +108,9 @@ def test_what_root_makes_in_a_services_folder_is_the_services(tmp_path: Path, en
 def test_a_new_authority_leaves_what_is_there_of_another(tmp_path: Path) -> None:
     """A new key beside the old certificate would sign what nobody trusts."""
     for there, other in (("ca.pem", "ca-key.pem"), ("ca-key.pem", "ca.pem")):
-        folder = tmp_path / there
-        folder.mkdir()
-        (folder / there).write_text("old")
+        directory = tmp_path / there
+        directory.mkdir()
+        (directory / there).write_text("old")
         with pytest.raises(ConfigError, match=f"{there} can't be made: File exists"):
-            create_authority(folder, "ours", 1)
-        assert ((folder / there).read_text(), (folder / other).exists()) == ("old", False)
+            create_authority(directory, "ours", 1)
+        assert ((directory / there).read_text(), (directory / other).exists()) == ("old", False)

@@ -12,7 +12,7 @@ import uvloop
 
 from coordd.client import aio
 from coordd.client.aio import AsyncClient
-from coordd.client.request_types import Ask, read, relay
+from coordd.client.request_types import ClientRequest, read, relay
 from coordd.errors import (
     CoorddError,
     DeniedError,
@@ -174,7 +174,7 @@ def test_an_ask_that_fails_over_its_reply_ends_alone() -> None:
     async def work() -> None:
         async with AsyncClient([server.target]) as client:
             with pytest.raises(ValueError, match="planted"):
-                await client.ask(Ask(Read(KvGet("k")), fail))
+                await client.ask(ClientRequest(Read(KvGet("k")), fail))
             assert await client.kv_get("k") is None
 
     with fake_server(lambda request: ReadResult(1, KvPairs(()))) as server:

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from coordd.client import Ask, AsyncClient, Client, core, request_types, settings
+from coordd.client import AsyncClient, Client, ClientRequest, core, request_types, settings
 from coordd.client.http_client import HttpClient
 from coordd.errors import (
     BusyError,
@@ -278,7 +278,7 @@ def test_a_subscription_survives_its_server_and_ends_when_told(monkeypatch: pyte
             server.stop()
             with fake_server(answer, address, pair) as again:
                 wait_until(lambda: len(got) == 15)
-                subscribed.end()
+                subscribed.close()
                 wait_until(lambda: any(isinstance(request.body, Unsubscribe) for request in again.seen))
 
 
@@ -315,11 +315,11 @@ def test_closing_tells_subscribers() -> None:
     got: list[View | CoorddError] = []
     with fake_server(silent) as server, Client([server.target]) as client:
         subscribed = client.subscribe(KvGet("k"), got.append)
-        client.subscribe(KvGet("k"), got.append).end()
+        client.subscribe(KvGet("k"), got.append).close()
         wait_until(lambda: bool(server.seen))
         client.close()
         assert [str(each) for each in got] == ["this client was closed"]
-        subscribed.end()
+        subscribed.close()
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
@@ -413,7 +413,7 @@ def test_an_ask_that_fails_over_its_reply_ends_alone() -> None:
 
     with fake_server(pair_reader) as server, Client([server.target]) as client:
         with pytest.raises(ValueError, match="planted"):
-            client.start(Ask(Read(KvGet("k")), fail)).result(60)
+            client.start(ClientRequest(Read(KvGet("k")), fail)).result(60)
         assert client.kv_get("k") == PAIR
 
 

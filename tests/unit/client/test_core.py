@@ -39,7 +39,7 @@ from coordd.messages.client import (
     Write,
     Written,
 )
-from coordd.messages.codec import asked_elsewhere, decode_request, elsewhere, encode_reply
+from coordd.messages.codec import asked_remote, decode_request, elsewhere, encode_reply
 from coordd.messages.command import Done, Failure, KvPut, RegisterClient, command_decoder, encode
 from coordd.messages.datacenter import Elsewhere
 from coordd.messages.local import DeregisterService, ListLocalChecks, ListLocalServices, TraceQuestion
@@ -1365,13 +1365,13 @@ def test_a_client_of_another_datacenter_asks_it_through_the_servers_here() -> No
     world.submit(put(), timeout=10, numbered=True)
     server, request = world.one()
     assert isinstance(request.body, Elsewhere)
-    inner = asked_elsewhere(request.body)
+    inner = asked_remote(request.body)
     assert isinstance(inner, Write)
     assert isinstance(command_decoder.decode(inner.command), RegisterClient)
     world.reply(server, request, Written(Done(7)))
     server, request = world.one()
     assert isinstance(request.body, Elsewhere)
-    assert asked_elsewhere(request.body) == Write(put().command, 7, 1, 1)
+    assert asked_remote(request.body) == Write(put().command, 7, 1, 1)
     world.core.lost(server, world.now)  # the other server has a way there, too, and the number makes it safe
     other, again = world.one()
     assert other != server

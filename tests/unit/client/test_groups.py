@@ -664,7 +664,7 @@ def test_a_client_for_threads_follows_keys(servers: tuple[Cluster, Cluster]) -> 
         assert client.kv_get("metrics/7", consistency="stale").value == b"2"  # type: ignore[union-attr]
         started = client.start(request_types.kv_get("metrics/8", "default"))
         assert started.result(60).value == b"2"  # type: ignore[union-attr]
-        subscribed.end()
+        subscribed.close()
     assert views.empty()
     assert not group.results
     assert not main.results

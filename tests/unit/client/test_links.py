@@ -55,7 +55,7 @@ def links(core: ClientCore) -> Iterator[Links]:
     close_context(context)
 
 
-def begin_beat(core: ClientCore) -> Call:
+def begin_heartbeat(core: ClientCore) -> Call:
     call = core.new_call(AgentBeat("h1"), NOW, timeout=5)
     core.start(call, NOW)
     return call
@@ -90,7 +90,7 @@ class Named:
 
 def test_a_name_stands_for_all_its_addresses_until_a_server_is_up(monkeypatch: pytest.MonkeyPatch) -> None:
     named = Named(monkeypatch)
-    call = begin_beat(named.core)
+    call = begin_heartbeat(named.core)
     assert named.targets() == {}
     assert named.links.next_deadline is not None
     assert named.links.next_deadline < NOW + 0.1
@@ -112,7 +112,7 @@ def test_an_answer_that_is_here_counts_however_late_it_is_looked_for(
     server: ClientSocket, core: ClientCore, links: Links
 ) -> None:
     """The process, or its host, may have stood still."""
-    call = begin_beat(core)
+    call = begin_heartbeat(core)
     links.turn(NOW)
     ((client, frame),) = collect(lambda: server.receive(10, 1000))
     assert server.send(client, encode_reply(Reply(decode_request(frame).id, BeatTaken(100))))

@@ -10,7 +10,7 @@ import pytest
 
 from coordd.gateway import stale_cache
 from coordd.gateway.main import Gateway
-from coordd.gateway.stale_cache import LastAnswers
+from coordd.gateway.stale_cache import StaleCache
 from coordd.messages import command as c
 from coordd.messages import gateway as g
 from coordd.messages.client import Body, Consistency, Read, ReadResult, View
@@ -75,7 +75,7 @@ async def instances(stage: Stage, remote: Remote, body: Read, token: str, prepar
     """Pass a request through the server and the gateway, and return the nodes and services."""
     stage.desk.ask(elsewhere("dc2", body, "db", prepared), token=token)
     ours, theirs = map(Pipe, socket.socketpair())
-    answers = LastAnswers(None)
+    answers = StaleCache(None)
     gateway = Gateway(theirs, answers)
     gateway._lines["dc2"] = remote  # type: ignore[assignment]
     try:
@@ -106,11 +106,11 @@ async def test_filtered_failover_has_no_pages(stage: Stage, remote: Remote) -> N
 
 
 async def test_cache_counts_the_bytes_of_queries() -> None:
-    answers, there = LastAnswers(None), There()
+    answers, there = StaleCache(None), There()
     for number in range(12):
         body = Read(ListChecks(ids=(f"{number}" + "x" * 1_000_000,)), "stale")
         reading = asyncio.ensure_future(read(answers, there, body))
         await there.say(view(1))
         await reading
-    assert len(answers._kept) * 1_000_000 <= stale_cache.MOST_BYTES / 4
+    assert len(answers._kept) * 1_000_000 <= stale_cache.MAX_BYTES / 4
     answers.leave(there)  # type: ignore[arg-type]

@@ -10,7 +10,7 @@ import pytest
 
 from coordd.errors import CoorddError, DeniedError, NoPathError
 from coordd.gateway import stale_cache as module
-from coordd.gateway.stale_cache import LastAnswers
+from coordd.gateway.stale_cache import StaleCache
 from coordd.messages import gateway as g
 from coordd.messages.client import Read, ReadResult, View
 from coordd.messages.command import Register, ServiceDefinition
@@ -67,7 +67,7 @@ async def rounds() -> None:
         await asyncio.sleep(0)
 
 
-async def read(answers: LastAnswers, there: There, body: Read = READ, token: str = "t") -> ReadResult:
+async def read(answers: StaleCache, there: There, body: Read = READ, token: str = "t") -> ReadResult:
     return await answers.read(there, body, token, 10)
 
 
@@ -76,7 +76,7 @@ def value(found: ReadResult) -> bytes:
 
 
 async def test_many_callers_share_one_subscription_and_none_sees_that_of_another_token() -> None:
-    answers, there = LastAnswers(None), There()
+    answers, there = StaleCache(None), There()
     first = asyncio.gather(*(read(answers, there) for _ in range(10)))
     await there.say(view(5))
     assert {(found.index, found.age_ms, value(found)) for found in await first} == {(5, 0, b"1")}
@@ -90,7 +90,7 @@ async def test_many_callers_share_one_subscription_and_none_sees_that_of_another
 
 
 async def test_only_what_a_prepared_query_chooses_is_passed_on() -> None:
-    world, answers, there = World(), LastAnswers(None), There()
+    world, answers, there = World(), StaleCache(None), There()
     services = tuple(ServiceDefinition(tag, "web", (tag,)) for tag in ("blue", "green"))
     world.done(Register("n1", "10.2.0.1", services=services))
     query = ServiceHealth("web")
@@ -102,7 +102,7 @@ async def test_only_what_a_prepared_query_chooses_is_passed_on() -> None:
 
 
 async def test_while_the_line_is_cut_an_answer_tells_its_age() -> None:
-    answers, there = LastAnswers(None), There()
+    answers, there = StaleCache(None), There()
     asked = asyncio.ensure_future(read(answers, there))
     await there.say(view(5))
     await asked
@@ -114,7 +114,7 @@ async def test_while_the_line_is_cut_an_answer_tells_its_age() -> None:
 
 
 async def test_who_waits_for_a_change_is_told_of_it_or_that_there_was_none() -> None:
-    answers, there = LastAnswers(None), There()
+    answers, there = StaleCache(None), There()
     waiting = asyncio.ensure_future(read(answers, there, Read(KvGet("a"), "stale", index=5, wait_ms=9_000)))
     await there.say(view(5))
     assert not waiting.done()
@@ -125,7 +125,7 @@ async def test_who_waits_for_a_change_is_told_of_it_or_that_there_was_none() -> 
 
 async def test_answers_serve_after_a_restart_until_there_is_news(tmp_path: Path) -> None:
     path, there = tmp_path / "answers", There()
-    answers = LastAnswers(path)
+    answers = StaleCache(path)
     asked = asyncio.ensure_future(read(answers, there))
     await there.say(view(5))
     await asked
@@ -133,7 +133,7 @@ async def test_answers_serve_after_a_restart_until_there_is_news(tmp_path: Path)
     answers.save()
     assert path.stat().st_mode & 0o777 == 0o600
     for _ in range(2):  # also after a second one in which nobody has asked
-        answers, there = LastAnswers(path), There()
+        answers, there = StaleCache(path), There()
         answers._is_dirty = True
         answers.save()
     there.cut(1)
@@ -147,14 +147,14 @@ async def test_answers_serve_after_a_restart_until_there_is_news(tmp_path: Path)
     found = await read(answers, there)
     assert (value(found), found.age_ms // 1000) == (b"new", 1)  # as the line of the test says
     path.write_bytes(b"\xc1 damaged")
-    assert LastAnswers(path)._old == {}
+    assert StaleCache(path)._old == {}
 
 
 async def test_a_token_that_was_deleted_sees_nothing_from_before_a_restart(tmp_path: Path) -> None:
-    answers, there = LastAnswers(tmp_path / "answers"), There()
+    answers, there = StaleCache(tmp_path / "answers"), There()
     await told(answers, there, "a", "t")
     answers.save()
-    answers = LastAnswers(tmp_path / "answers")
+    answers = StaleCache(tmp_path / "answers")
     asked = asyncio.ensure_future(read(answers, there))
     await there.say(DeniedError("no such token"))
     with pytest.raises(DeniedError):
@@ -164,7 +164,7 @@ async def test_a_token_that_was_deleted_sees_nothing_from_before_a_restart(tmp_p
         await read(answers, there)
 
 
-async def told(answers: LastAnswers, there: There, key: str, token: str, size: int = 1) -> None:
+async def told(answers: StaleCache, there: There, key: str, token: str, size: int = 1) -> None:
     """Ask for a key. Size 0: there is none."""
     asked = asyncio.ensure_future(read(answers, there, Read(KvGet(key), "stale"), token))
     await there.say(view(5, bytes(size)) if size else View(1, 5, 0, KvPairs(())))
@@ -175,8 +175,8 @@ async def told(answers: LastAnswers, there: There, key: str, token: str, size: i
 async def test_made_up_names_push_out_no_answer_of_others(
     monkeypatch: pytest.MonkeyPatch, token: str, size: int
 ) -> None:
-    monkeypatch.setattr(module, "MOST_BYTES", 64 * 10_000)
-    answers, there = LastAnswers(None), There()
+    monkeypatch.setattr(module, "MAX_BYTES", 64 * 10_000)
+    answers, there = StaleCache(None), There()
     await told(answers, there, "known", "t")
     for number in range(100):
         await told(answers, there, f"made up {number}", token, size)
@@ -190,8 +190,8 @@ async def test_made_up_names_push_out_no_answer_of_others(
 
 
 async def test_who_waits_for_many_services_to_come_is_told_of_each(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "MOST_BYTES", 64 * 10_000)
-    answers, there = LastAnswers(None), There()
+    monkeypatch.setattr(module, "MAX_BYTES", 64 * 10_000)
+    answers, there = StaleCache(None), There()
     waits = [Read(KvGet(str(number)), "stale", index=5, wait_ms=60_000) for number in range(100)]
     asked = [asyncio.ensure_future(read(answers, there, one)) for one in waits]
     for number in range(100):
@@ -203,13 +203,13 @@ async def test_who_waits_for_many_services_to_come_is_told_of_each(monkeypatch: 
 
 
 async def test_answers_are_bounded_and_end_when_nobody_uses_them(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "MOST_BYTES", 64 * 10_000)
-    answers, there = LastAnswers(None), There()
+    monkeypatch.setattr(module, "MAX_BYTES", 64 * 10_000)
+    answers, there = StaleCache(None), There()
     for number in range(200):
         await told(answers, there, f"key {number}", f"token {number % 9}")
     assert 70 < len(answers._kept) < 80
     await there.say(view(6, bytes(10**6)))  # the last one grows
-    assert answers._places.taken <= module.MOST_BYTES
+    assert answers._places.taken <= module.MAX_BYTES
     monkeypatch.setattr(module, "_UNUSED_SECONDS", -1.0)
     there.up = False
     answers.tick()

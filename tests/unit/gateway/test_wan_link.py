@@ -10,13 +10,13 @@ import msgspec
 import pytest
 import pytest_asyncio
 
-from coordd.client.request_types import Ask
+from coordd.client.request_types import ClientRequest
 from coordd.errors import CoorddError, InvalidError, NoAnswerError, NoPathError, OutcomeUnknownError
 from coordd.gateway import wan_link as module
 from coordd.gateway.main import Gateway
 from coordd.gateway.mirror import BYTES_PER_SECOND, rest_after
-from coordd.gateway.stale_cache import LastAnswers
-from coordd.gateway.wan_link import Line
+from coordd.gateway.stale_cache import StaleCache
+from coordd.gateway.wan_link import WanLink
 from coordd.messages import gateway as g
 from coordd.messages.archive import SaveRequest
 from coordd.messages.client import (
@@ -56,7 +56,7 @@ class There:
     def __call__(self, servers: Any, **options: Any) -> "There":
         return self
 
-    async def ask(self, asked: Ask[Any]) -> ReplyBody:
+    async def ask(self, asked: ClientRequest[Any]) -> ReplyBody:
         assert isinstance(asked.body, ServersRequest)
         if self.silent or not self.connected:
             raise NoAnswerError("silence")
@@ -67,7 +67,7 @@ class There:
         self.numbered.append(body)
         return self._begin()
 
-    def start(self, asked: Ask[Any]) -> "asyncio.Future[ReplyBody]":
+    def start(self, asked: ClientRequest[Any]) -> "asyncio.Future[ReplyBody]":
         self.relayed.append(asked.body)
         return self._begin()
 
@@ -94,8 +94,8 @@ async def there(monkeypatch: pytest.MonkeyPatch) -> There:
 
 
 @pytest_asyncio.fixture
-async def line(there: There) -> AsyncIterator[Line]:
-    line = Line(JOINED)
+async def line(there: There) -> AsyncIterator[WanLink]:
+    line = WanLink(JOINED)
     await until(lambda: line.up)
     yield line
     line.close()
@@ -107,14 +107,14 @@ async def failure(work: "asyncio.Future[Any]") -> type[CoorddError]:
     return type(raised.value)
 
 
-async def test_it_tells_how_far_it_is_and_which_servers_there_are_now(line: Line) -> None:
+async def test_it_tells_how_far_it_is_and_which_servers_there_are_now(line: WanLink) -> None:
     await until(lambda: line.state.round_trip_us)
     expected = tuple(ServerElsewhere(address, "n" * 40) for address in ("10.2.0.9:8311", "s1.lan:8311"))
     assert line.state.servers == expected  # a name outlives its address
     assert line.state.contact_ms >= 0
 
 
-async def test_when_it_is_cut_requests_end_and_new_ones_do_not_begin(line: Line, there: There) -> None:
+async def test_when_it_is_cut_requests_end_and_new_ones_do_not_begin(line: WanLink, there: There) -> None:
     asked = [asyncio.ensure_future(line.ask(body, "", 50)) for body in (READ, WRITE)]
     await until(lambda: len(there.open) == 2)
     there.connected = frozenset()
@@ -125,7 +125,7 @@ async def test_when_it_is_cut_requests_end_and_new_ones_do_not_begin(line: Line,
     await until(lambda: line.up)
 
 
-async def test_servers_that_hang_or_belong_to_another_cluster_are_no_path(line: Line, there: There) -> None:
+async def test_servers_that_hang_or_belong_to_another_cluster_are_no_path(line: WanLink, there: There) -> None:
     there.silent = True
     await until(lambda: not line.up)
     assert line.state.fault == "silence"
@@ -136,7 +136,7 @@ async def test_servers_that_hang_or_belong_to_another_cluster_are_no_path(line: 
     assert "another cluster" in line.state.fault
 
 
-async def test_writes_get_a_number_but_a_registration_does_not(line: Line, there: There) -> None:
+async def test_writes_get_a_number_but_a_registration_does_not(line: WanLink, there: There) -> None:
     register = Write(msgspec.Raw(encode(RegisterClient("x", 7))))
     for body in (WRITE, register):
         asked = asyncio.ensure_future(line.ask(body, "", 50))
@@ -146,14 +146,14 @@ async def test_writes_get_a_number_but_a_registration_does_not(line: Line, there
     assert (there.numbered, there.relayed) == ([WRITE], [register])
 
 
-async def test_what_belongs_to_one_connection_does_not_cross(line: Line) -> None:
+async def test_what_belongs_to_one_connection_does_not_cross(line: WanLink) -> None:
     for body in (Subscribe(1, KvGet("a")), Keepalive(), AgentBeat("n1"), SaveRequest()):
         assert await failure(asyncio.ensure_future(line.ask(body, "", 50))) is InvalidError
 
 
 async def test_a_new_groups_id_is_learned_from_its_first_answer(there: There) -> None:
     there.cluster = ""
-    line = Line(msgspec.structs.replace(JOINED, cluster_id=""))
+    line = WanLink(msgspec.structs.replace(JOINED, cluster_id=""))
     await until(lambda: "no cluster yet" in line.state.fault)
     there.cluster = "c9"
     await until(lambda: line.up)
@@ -172,7 +172,7 @@ async def test_a_datacenter_of_which_nonsense_is_known_stops_no_other_line(tmp_p
     names = {"aaa": "no address", "dc2": "127.0.0.1:1"}
     joined = (g.Joined(name, name, (ServerElsewhere(address, "k" * 40),), "") for name, address in names.items())
     server.send(g.encode_gateway(g.Configure(tuple(joined), leads=False)))
-    running = asyncio.create_task(Gateway(end, LastAnswers(tmp_path / "copies")).run())
+    running = asyncio.create_task(Gateway(end, StaleCache(tmp_path / "copies")).run())
 
     async def told(expected: set[str]) -> dict[str, str]:
         """What is wrong with each datacenter, once these are known."""

@@ -5,7 +5,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from coordd.processes.cgroup import Memory, memory, own_limit, processors
+from coordd.processes.cgroup import Memory, cpus, memory, own_limit
 
 MIB = 1 << 20
 SECOND = {
@@ -23,11 +23,11 @@ FIRST = {
 }
 
 
-def write(folder: Path, files: dict[str, str]) -> Path:
+def write(directory: Path, files: dict[str, str]) -> Path:
     for name, text in files.items():
-        (folder / name).parent.mkdir(exist_ok=True)
-        (folder / name).write_text(text)
-    return folder
+        (directory / name).parent.mkdir(exist_ok=True)
+        (directory / name).write_text(text)
+    return directory
 
 
 def test_the_limit_of_a_unit_or_of_its_slice_counts(tmp_path: Path) -> None:
@@ -53,7 +53,7 @@ def test_a_containers_limits_count(tmp_path: Path, files: dict[str, str]) -> Non
     write(tmp_path, files)
     assert memory(tmp_path) == Memory(256 * MIB, 128 * MIB)
     assert memory(tmp_path).percent == 50.0
-    assert processors(tmp_path) == 0.5
+    assert cpus(tmp_path) == 0.5
 
 
 @pytest.mark.parametrize(
@@ -67,4 +67,4 @@ def test_a_containers_limits_count(tmp_path: Path, files: dict[str, str]) -> Non
 def test_without_limits_the_machines_count(tmp_path: Path, files: dict[str, str]) -> None:
     write(tmp_path, files)
     assert memory(tmp_path).total == psutil.virtual_memory().total
-    assert processors(tmp_path) == psutil.cpu_count()
+    assert cpus(tmp_path) == psutil.cpu_count()

@@ -70,15 +70,15 @@ def test_a_folder_of_its_own_is_used_itself(tmp_path: Path) -> None:
 
 
 def test_what_was_opened_to_a_group_is_closed_again(tmp_path: Path) -> None:
-    folder = tmp_path / "server"
-    (folder / "lost+found").mkdir(parents=True)
-    files = [folder / name for name in SERVER.files]
+    directory = tmp_path / "server"
+    (directory / "lost+found").mkdir(parents=True)
+    files = [directory / name for name in SERVER.files]
     for file in files:
         file.touch()
         file.chmod(0o660)
-    folder.chmod(0o2770)
-    assert close_to_others(folder, SERVER) == ""
-    assert folder.stat().st_mode & 0o7777 == 0o700
+    directory.chmod(0o2770)
+    assert close_to_others(directory, SERVER) == ""
+    assert directory.stat().st_mode & 0o7777 == 0o700
     assert {file.stat().st_mode & 0o7777 for file in files} == {0o600}
 
 

@@ -20,9 +20,9 @@ __all__ = [
     "SESSION",
     "accepted",
     "append",
-    "beat",
-    "beat_answered",
     "grant",
+    "heartbeat",
+    "heartbeat_answered",
     "install",
     "order",
     "refusal",
@@ -50,7 +50,7 @@ def append(
     return AppendEntries(term, sid(sender), sid(receiver), SESSION, index, previous_term, commit, entries)
 
 
-def beat(term: Term, sender: str, receiver: str, commit: Index = 0, number: int = 1) -> Heartbeat:
+def heartbeat(term: Term, sender: str, receiver: str, commit: Index = 0, number: int = 1) -> Heartbeat:
     return Heartbeat(term, sid(sender), sid(receiver), SESSION, commit, number, heard_in=BOOT)
 
 
@@ -108,7 +108,7 @@ def rejected(cluster: Cluster, leader: str, peer: str, at: Index, hint: tuple[In
     return AppendResponse(server.replica.term, sid(peer), server.id, session, BOOT, hint[0], at, hint[1])
 
 
-def beat_answered(
+def heartbeat_answered(
     cluster: Cluster, leader: str, peer: str, number: int, *, boot: int = BOOT, promise: float = 0.3, priority: int = 0
 ) -> HeartbeatResponse:
     server = cluster[leader]

@@ -414,10 +414,10 @@ class Cluster:
         assert server.role is Role.LEADER
         return server
 
-    def propose(self, name: str, *texts: str) -> Output:
-        return self.step(name, events.Proposed([command(text) for text in texts]))
+    def propose(self, name: str, *strings: str) -> Output:
+        return self.step(name, events.Proposed([command(text) for text in strings]))
 
-    def beat(self, name: str) -> None:
+    def heartbeat(self, name: str) -> None:
         """One heartbeat interval passes at this leader; what it sends waits in the network."""
         self.advance(self.settings.heartbeat_interval)
         self.tick(name)
@@ -429,7 +429,7 @@ class Cluster:
 def ready(cluster: Cluster, name: str = "a") -> Server:
     """Elect this server. Everybody has heard it, a round is confirmed, and the network is empty."""
     server = cluster.elect(name)
-    cluster.beat(name)
+    cluster.heartbeat(name)
     cluster.settle()
     return server
 

@@ -196,10 +196,10 @@ class Lab(Cluster):
             self.run(0.02)
         raise AssertionError(f"seed {self.seed}: {text!r} is not applied by {having} servers after {within} s")
 
-    def agree_on(self, texts: Sequence[str], having: int) -> list[Index]:
-        return [self.agree(text, having) for text in texts]
+    def agree_on(self, strings: Sequence[str], having: int) -> list[Index]:
+        return [self.agree(text, having) for text in strings]
 
-    def committed_texts(self) -> list[bytes]:
+    def committed_strings(self) -> list[bytes]:
         return [entry for _, (_, entry) in sorted(self.checks.committed.items())]
 
     def heal(self) -> None:

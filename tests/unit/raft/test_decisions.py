@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from coordd.raft.output import Role
 from coordd.raft.quorum import VoterSets, voter_sets_of
 from coordd.types import Configuration, Index
-from tests.unit.raft.builders import accepted, beat_answered, grant, refusal
+from tests.unit.raft.builders import accepted, grant, heartbeat_answered, refusal
 from tests.unit.raft.cluster import Cluster, Server, configuration, sid
 from tests.unit.raft.test_quorum import decide
 
@@ -139,11 +139,11 @@ def test_an_election_is_won_in_both_halves_and_lost_in_one(
 def test_a_round_is_confirmed_by_a_majority_of_each_half(shape: Shape, answering: set[str]) -> None:
     """On it rest reads and the lease."""
     cluster, leader = led(shape)
-    cluster.beat("a")
+    cluster.heartbeat("a")
     sent = cluster.now
     for name in shape.members:
         if name in answering:
-            cluster.receive(beat_answered(cluster, "a", name, leader.leading.round))
+            cluster.receive(heartbeat_answered(cluster, "a", name, leader.leading.round))
     confirmed = shape.decides({"a"} | answering)
     assert (leader.leading.confirmed_round == leader.leading.round) is confirmed
     if confirmed:
@@ -168,7 +168,7 @@ def test_reads_and_the_lease_need_a_majority(shape: Shape, answering: set[str]) 
     cluster.read("a", 1)
     for name in shape.members:
         if name in answering and sid(name) in leader.leading.peers:
-            cluster.receive(beat_answered(cluster, "a", name, leader.leading.round))
+            cluster.receive(heartbeat_answered(cluster, "a", name, leader.leading.round))
     confirmed = shape.decides({"a"} | answering, voter_sets=now)
     assert (leader.reads.get(1) is not None) is confirmed
     assert leader.raft.lease_valid(cluster.now) is confirmed
@@ -181,7 +181,7 @@ def test_a_leader_goes_on_while_a_majority_of_each_half_answers(shape: Shape, an
     cluster.tick("a")
     for name in shape.members:
         if name in answering:
-            cluster.receive(beat_answered(cluster, "a", name, leader.leading.round))
+            cluster.receive(heartbeat_answered(cluster, "a", name, leader.leading.round))
     cluster.advance(cluster.settings.election_timeout * 0.5)
     cluster.tick("a")
     assert (cluster.role("a") is Role.LEADER) is shape.decides({"a"} | answering)

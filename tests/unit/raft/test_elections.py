@@ -9,7 +9,7 @@ from coordd.messages.peer import AppendEntries, Heartbeat, HeartbeatResponse, Ra
 from coordd.raft.events import Received, SnapshotReceived
 from coordd.raft.output import Role
 from coordd.types import HardState, Index, SnapshotMeta, Term
-from tests.unit.raft.builders import append, beat, beat_answered, grant, order, refusal, rejected, request
+from tests.unit.raft.builders import append, grant, heartbeat, heartbeat_answered, order, refusal, rejected, request
 from tests.unit.raft.cluster import Cluster, configuration, ready, sid, with_leader
 
 T = 0.3
@@ -99,7 +99,7 @@ def test_a_vote_is_counted_once_whatever_is_repeated() -> None:
 def test_rule_16_the_timer_is_never_shorter_than_the_time_for_which_others_are_deaf() -> None:
     for seed in range(50):
         cluster = Cluster(seed=seed)
-        cluster.receive(beat(1, "b", "a"))
+        cluster.receive(heartbeat(1, "b", "a"))
         assert cluster["a"].replica.election_due >= cluster["a"].replica.leader_contact + T
 
 
@@ -112,7 +112,7 @@ def test_rule_17_this_does_not_reset_the_timer(what: str) -> None:
         "refused vote": request(3, "b", "a"),
         "pre-vote": request(3, "b", "a", (2, 2), pre=True),
         "refused pre-vote": request(3, "b", "a", pre=True),
-        "stale beat": beat(1, "b", "a"),
+        "stale beat": heartbeat(1, "b", "a"),
         "stale append": append(1, "b", "a"),
     }
     cluster.receive(messages[what])
@@ -124,7 +124,7 @@ def test_rule_17_this_resets_the_timer(what: str) -> None:
     cluster = Cluster(logs={"a": [1, 2]}, terms={"a": 2})
     cluster.advance(T)
     messages: dict[str, RaftMessage] = {
-        "beat": beat(2, "b", "a"),
+        "beat": heartbeat(2, "b", "a"),
         "append": append(2, "b", "a", (2, 2)),
         "granted vote": request(3, "b", "a", (2, 2)),
         "rejected append": append(2, "b", "a", (7, 2)),
@@ -247,7 +247,7 @@ def test_a_pre_vote_for_the_present_term_is_judged_like_a_vote() -> None:
     cluster.receive(request(1, "b", "a", pre=True))
     assert votes(cluster) == [("b", 1, True, True)]
     cluster.network.clear()
-    cluster.receive(beat(1, "c", "a"))
+    cluster.receive(heartbeat(1, "c", "a"))
     cluster.receive(request(1, "b", "a", pre=True))
     assert votes(cluster) == [("b", 1, False, True)]
 
@@ -265,7 +265,7 @@ def test_rule_22_a_low_term_request_is_answered_with_the_higher_term(pre: bool) 
 @pytest.mark.parametrize("kind", ["append", "beat"])
 def test_rule_22_a_low_term_leader_is_answered_with_the_higher_term(kind: str) -> None:
     cluster = Cluster(terms={"a": 5})
-    cluster.receive(append(3, "b", "a", terms=[3]) if kind == "append" else beat(3, "b", "a"))
+    cluster.receive(append(3, "b", "a", terms=[3]) if kind == "append" else heartbeat(3, "b", "a"))
     (answer,) = cluster.pending(sender="a")
     assert (answer.receiver, answer.term) == ("b", 5)
     assert cluster["a"].log() == []
@@ -458,7 +458,7 @@ def test_rule_25_a_higher_term_alone_does_not_end_the_promise_to_a_leader(what: 
     teaches it a higher term meanwhile."""
     cluster = Cluster(terms=dict.fromkeys("abc", 1))
     cluster.advance(1)
-    cluster.receive(beat(1, "a", "b"))
+    cluster.receive(heartbeat(1, "a", "b"))
     assert [type(m) for m in cluster.drop()] == [HeartbeatResponse]
     messages: dict[str, RaftMessage] = {
         "pre-vote refusal": refusal(2, "c", "b", pre=True),
@@ -571,7 +571,7 @@ def test_rule_61_a_restarted_server_gives_no_vote_for_one_election_timeout() -> 
 def test_rule_61_a_promise_made_in_a_term_that_was_not_yet_durable_is_kept_too() -> None:
     """A heartbeat is answered before the term is on disk; the restarted server must be deaf all the same."""
     cluster = Cluster()
-    cluster.receive(beat(1, "a", "b"))
+    cluster.receive(heartbeat(1, "a", "b"))
     assert [m.term for m in cluster.drop(HeartbeatResponse)] == [1]
     cluster.crash("b")
     cluster.restart("b")
@@ -647,7 +647,7 @@ def test_a_candidate_hears_no_order_and_a_follower_none_of_a_stranger() -> None:
 
 def test_an_answer_to_a_heartbeat_is_only_for_a_leader() -> None:
     cluster, _ = with_leader()
-    message = beat_answered(cluster, "a", "b", 1)
+    message = heartbeat_answered(cluster, "a", "b", 1)
     cluster.receive(type(message)(1, sid("b"), sid("c"), 1, 1, 1))
     assert cluster["c"].role is Role.FOLLOWER
     assert not cluster.pending(Heartbeat)

@@ -4,7 +4,7 @@ from coordd.messages.peer import AppendEntries
 from coordd.raft.flow_control import Window
 from coordd.raft.progress import ProgressState
 from coordd.raft.settings import RaftSettings
-from tests.unit.raft.builders import beat_answered
+from tests.unit.raft.builders import heartbeat_answered
 from tests.unit.raft.cluster import with_leader
 
 T = RaftSettings().election_timeout
@@ -49,8 +49,8 @@ def empty(window: Window) -> bool:
     return not window.overdue(float("inf"), 0.0)
 
 
-def window(least: int = 2, most: int = 64, most_bytes: int = 1 << 22) -> Window:
-    return Window(least, most, most_bytes, 1 << 10)
+def window(minimum: int = 2, maximum: int = 64, max_bytes: int = 1 << 22) -> Window:
+    return Window(minimum, maximum, max_bytes, 1 << 10)
 
 
 def test_rule_46_it_grows_from_the_floor_to_the_ceiling_while_nothing_queues() -> None:
@@ -115,14 +115,14 @@ def test_rule_42_the_bytes_keep_their_proportion_and_some_appends_always_fit() -
     assert wide.fill(hold=False) == 8
     wide.grown()
     assert wide.fill() == 16
-    narrow = Stream(window(most_bytes=4000))
+    narrow = Stream(window(max_bytes=4000))
     assert narrow.fill() == 2
     narrow.grown()
     assert narrow.fill() == 4
 
 
 def test_a_floor_above_the_ceiling_is_the_ceiling() -> None:
-    stream = Stream(window(least=8, most=3))
+    stream = Stream(window(minimum=8, maximum=3))
     assert stream.grown() == 3
 
 
@@ -162,14 +162,14 @@ def test_rule_47_an_append_that_stays_unanswered_ends_the_stream() -> None:
     began = cluster.now
     while leader.progress("b").state is ProgressState.REPLICATE and cluster.now < began + 60:
         assert leader.progress("b").window.full
-        cluster.beat("a")
+        cluster.heartbeat("a")
         for peer in "bc":
-            cluster.receive(beat_answered(cluster, "a", peer, leader.leading.round))
+            cluster.receive(heartbeat_answered(cluster, "a", peer, leader.leading.round))
         cluster.network.clear()
     assert 10 * T < cluster.now - began < 11 * T
     assert empty(leader.progress("b").window)
     assert "append overdue" in leader.facts
-    cluster.beat("a")
+    cluster.heartbeat("a")
     cluster.settle()
     assert leader.progress("b").match == 4
     assert cluster["b"].entries() == leader.entries()

@@ -28,12 +28,12 @@ class Work:
             self.lab.agree(text, 1)
             self.told.append(text)
 
-    def end(self) -> None:
+    def close(self) -> None:
         """Everything works again: all members are equal, and nothing that was acknowledged is missing."""
         self.lab.heal()
         self.some()
         self.lab.all_equal()
-        entries = self.lab.committed_texts()
+        entries = self.lab.committed_strings()
         places = [entries.index(command(text)) for text in self.told]
         assert places == sorted(places)
 
@@ -85,7 +85,7 @@ def test_leadership_transfers(seed: int) -> None:
         lab.run(0.1)
         assert lab.leader() == target, "nobody is slow, so it is taken over at once"
         work.some()
-    work.end()
+    work.close()
 
 
 @seeds
@@ -99,7 +99,7 @@ def test_members_are_added(seed: int) -> None:
         change(lab, events.AddServer(member(name, voter=False, promote=True)))
         work.some()
     until_voters(lab, set("abcdef"))
-    work.end()
+    work.close()
 
 
 @seeds
@@ -119,7 +119,7 @@ def test_followers_are_removed_and_added_again(seed: int) -> None:
         lab.add(fresh, empty=True)
         change(lab, events.AddServer(member(fresh, voter=False, promote=True)))
         until_voters(lab, members - {leaving} | {fresh})
-    work.end()
+    work.close()
 
 
 @seeds
@@ -135,7 +135,7 @@ def test_the_leader_is_removed_again_and_again(seed: int) -> None:
         assert lab.role(leader) is not Role.LEADER
         assert leader not in voters(lab)
         gone(lab, leader)
-    work.end()
+    work.close()
 
 
 @seeds
@@ -156,7 +156,7 @@ def test_a_partitioned_server_is_removed(seed: int) -> None:
     assert lab.role(away) is not Role.LEADER
     assert (lab.role(leader), lab[leader].replica.term) == (Role.LEADER, term)
     gone(lab, away)
-    work.end()
+    work.close()
 
 
 @seeds
@@ -173,7 +173,7 @@ def test_the_leader_is_cut_off_with_a_part_of_the_others(seed: int) -> None:
         lab.cut.clear()
         lab.plug(*away)
         lab.run(lab.chance.uniform(0, 0.5))
-    work.end()
+    work.close()
 
 
 @seeds
@@ -190,7 +190,7 @@ def test_slow_votes(slow: str, seed: int) -> None:
         lab.leader(within=20)
         work.some()
         lab.plug(leader)
-    work.end()
+    work.close()
 
 
 @seeds
@@ -201,4 +201,4 @@ def test_without_trouble_there_is_none(seed: int) -> None:
     leader, term = lab.leader(), lab[lab.leader()].replica.term
     work.some(50)
     assert (lab.leader(), lab[leader].replica.term) == (leader, term)
-    work.end()
+    work.close()

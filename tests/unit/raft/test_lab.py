@@ -89,9 +89,9 @@ def test_rpc_bytes(seed: int) -> None:
     lab = Lab(3, seed)
     lab.agree("0", 3)
     before = lab.entry_bytes_sent
-    texts = [letter * 5_000 for letter in "abcdefgh"]
-    lab.agree_on(texts, 3)
-    assert lab.entry_bytes_sent - before == 2 * sum(len(command(text)) for text in texts)
+    strings = [letter * 5_000 for letter in "abcdefgh"]
+    lab.agree_on(strings, 3)
+    assert lab.entry_bytes_sent - before == 2 * sum(len(command(text)) for text in strings)
 
 
 @seeds
@@ -192,7 +192,7 @@ def test_rejoin(seed: int) -> None:
     lab.plug(second)
     lab.agree("105", 3)
     lab.all_equal()
-    assert not [entry for entry in lab.committed_texts() if b"lost" in entry]
+    assert not [entry for entry in lab.committed_strings() if b"lost" in entry]
 
 
 @seeds
@@ -224,7 +224,7 @@ def test_backup(seed: int) -> None:
     lab.agree("last", 5)
     lab.all_equal()
     assert lab.sent_by_kind["AppendEntries"] - before < 60, "at most one probe for each term"
-    assert not [entry for entry in lab.committed_texts() if b"lost" in entry]
+    assert not [entry for entry in lab.committed_strings() if b"lost" in entry]
 
 
 @seeds
@@ -406,7 +406,7 @@ def test_churn(wire: Wire, seed: int) -> None:
     lab.heal()
     lab.agree("last", 5)
     lab.all_equal()
-    entries = lab.committed_texts()
+    entries = lab.committed_strings()
     places = [entries.index(command(text)) for text in told]
     assert places == sorted(places)
 

@@ -10,7 +10,7 @@ from coordd.raft.output import Accepted, Output, Refusal, Role
 from coordd.raft.progress import FULL
 from coordd.raft.settings import RaftSettings
 from coordd.types import Configuration, LogSlice, Member, ServerId
-from tests.unit.raft.builders import accepted, beat_answered, grant
+from tests.unit.raft.builders import accepted, grant, heartbeat_answered
 from tests.unit.raft.cluster import Cluster, Server, configuration, member, ready, sid, with_leader
 
 T = 0.3
@@ -393,7 +393,7 @@ def test_rule_66_it_is_rolled_back_when_its_entry_is_replaced() -> None:
     assert joint(leader)
     cluster.elect("b")
     cluster.heal()
-    cluster.beat("b")
+    cluster.heartbeat("b")
     cluster.clear_trace()
     cluster.settle()
     assert (voters(leader), joint(leader), leader.replica.configuration_index) == ("abc", False, 0)
@@ -429,8 +429,8 @@ def test_rule_71_a_learner_that_was_started_again_has_to_catch_up_again() -> Non
     cluster.persist("a")
     for name in "bc":
         cluster.receive(accepted(cluster, "a", name, 2))
-    cluster.receive(beat_answered(cluster, "a", "d", leader.leading.round, boot=2))
-    cluster.beat("a")
+    cluster.receive(heartbeat_answered(cluster, "a", "d", leader.leading.round, boot=2))
+    cluster.heartbeat("a")
     assert voters(leader) == "abc"
 
 
@@ -451,8 +451,8 @@ def test_rule_71_a_learner_that_falls_back_to_a_snapshot_has_not_caught_up() -> 
     cluster.persist("a")
     for name in "bc":
         cluster.receive(accepted(cluster, "a", name, 4))
-    cluster.receive(beat_answered(cluster, "a", "d", leader.leading.round))
-    cluster.beat("a")
+    cluster.receive(heartbeat_answered(cluster, "a", "d", leader.leading.round))
+    cluster.heartbeat("a")
     assert voters(leader) == "abc"
 
 
@@ -467,7 +467,7 @@ def in_joint(cluster: Cluster) -> Server:
         cluster.add("f", empty=True)
     cluster.settle()
     while not joint(leader):
-        cluster.beat("a")
+        cluster.heartbeat("a")
         if not joint(leader):
             cluster.settle()
     cluster.drop()
@@ -480,7 +480,7 @@ def test_rule_67_a_joint_entry_needs_both_majorities() -> None:
     cluster.add("f", empty=True)
     cluster.settle()
     while not joint(leader):
-        cluster.beat("a")
+        cluster.heartbeat("a")
         if not joint(leader):
             cluster.settle()
     cluster.drop()
@@ -513,22 +513,22 @@ def test_rule_67_reads_and_check_quorum_need_both_majorities() -> None:
     change(cluster, add("f", promote=True))
     cluster.add("f", empty=True)
     cluster.settle()
-    cluster.beat("a")
+    cluster.heartbeat("a")
     if not joint(leader):
         cluster.settle()
-        cluster.beat("a")
+        cluster.heartbeat("a")
     cluster.drop()
     assert leader.replica.voter_sets == (("a", "b", "f"), ("a", "b"))
     cluster.read("a", 1)
-    cluster.receive(beat_answered(cluster, "a", "f", leader.leading.round))
+    cluster.receive(heartbeat_answered(cluster, "a", "f", leader.leading.round))
     assert leader.reads == {}, "a and f are a majority of abf, not of ab"
-    cluster.receive(beat_answered(cluster, "a", "b", leader.leading.round))
+    cluster.receive(heartbeat_answered(cluster, "a", "b", leader.leading.round))
     assert leader.reads == {1: 2}
     cluster.isolate("b")
     for _ in range(7):
-        cluster.beat("a")
+        cluster.heartbeat("a")
         if leader.role is Role.LEADER:
-            cluster.receive(beat_answered(cluster, "a", "f", leader.leading.round))
+            cluster.receive(heartbeat_answered(cluster, "a", "f", leader.leading.round))
     assert leader.role is not Role.LEADER
 
 
@@ -571,7 +571,7 @@ def test_rule_51_what_the_smaller_quorum_has_is_committed_at_once() -> None:
     assert leader.replica.log.commit == 1
     cluster.heal()
     cluster.isolate("d")
-    cluster.beat("a")
+    cluster.heartbeat("a")
     cluster.settle()
     assert (voters(leader), leader.replica.log.commit) == ("abc", leader.replica.log.last)
 
@@ -635,7 +635,7 @@ def test_rule_71_learners_that_are_ready_become_voters_together_and_wait_for_nob
         change(cluster, promote(name))
         cluster.settle()
     before = leader.replica.log.last
-    cluster.beat("a")
+    cluster.heartbeat("a")
     assert (voters(leader), leader.replica.voter_sets) == ("abcde", (tuple("abcde"), tuple("abc")))
     cluster.settle()
     assert (joint(leader), leader.replica.log.last) == (False, before + 2)
@@ -688,15 +688,15 @@ def test_rule_71_a_learner_that_needs_too_long_for_a_round_is_not_promoted() -> 
         cluster.receive(accepted(cluster, "a", name, 2))
     cluster.network.clear()
     for _ in range(6):
-        cluster.beat("a")
+        cluster.heartbeat("a")
         for name in "bcd":
-            cluster.receive(beat_answered(cluster, "a", name, leader.leading.round))
+            cluster.receive(heartbeat_answered(cluster, "a", name, leader.leading.round))
     cluster.receive(accepted(cluster, "a", "d", 2))
-    cluster.beat("a")
+    cluster.heartbeat("a")
     assert voters(leader) == "abc", "its first round took longer than an election timeout"
     for name in "bcd":
-        cluster.receive(beat_answered(cluster, "a", name, leader.leading.round))
-    cluster.beat("a")
+        cluster.receive(heartbeat_answered(cluster, "a", name, leader.leading.round))
+    cluster.heartbeat("a")
     assert voters(leader) == "abcd", "the second was quick"
 
 
@@ -707,14 +707,14 @@ def test_rule_71_a_learner_that_fell_behind_again_is_not_promoted() -> None:
     assert leader.progress("d").caught_up
     for n in range(20):
         cluster.propose("a", f"{n}")
-        cluster.beat("a")
+        cluster.heartbeat("a")
         cluster.persist("a")
         cluster.deliver()
     assert leader.progress("d").match == 1
     change(cluster, promote("d"))
     for _ in range(3):
         cluster.persist("a")
-        cluster.beat("a")
+        cluster.heartbeat("a")
         cluster.deliver()
     assert voters(leader) == "a"
     cluster.run(3 * T)
@@ -742,7 +742,7 @@ def test_rule_71_111_a_learner_that_is_being_refilled_is_not_promoted() -> None:
     change(cluster, promote("d"))
     cluster.settle()
     leader.progress("d").refilling = True
-    cluster.beat("a")
+    cluster.heartbeat("a")
     assert voters(leader) == "abc"
 
 
@@ -758,10 +758,10 @@ def test_rule_71_111_no_promotion_while_the_voters_are_being_refilled() -> None:
     cluster.settle()
     for name in "bc":
         leader.progress(name).refilling = True
-    cluster.beat("a")
+    cluster.heartbeat("a")
     assert voters(leader) == "abc", "a and d would be two of four"
     leader.progress("b").refilling = False
-    cluster.beat("a")
+    cluster.heartbeat("a")
     assert voters(leader) == "abcd"
 
 
@@ -793,7 +793,7 @@ def test_rule_68_the_leader_goes_on_telling_a_removed_server_for_a_while() -> No
     cluster.run(cluster.settings.departing_timeout)
     assert sid("c") not in leader.leading.peers
     assert any("c" in out.stop_snapshot and out.configuration_changed for _, _, out in cluster.trace)
-    cluster.beat("a")
+    cluster.heartbeat("a")
     assert [m.receiver for m in cluster.sent(Heartbeat)] == ["b"]
 
 
@@ -967,12 +967,12 @@ def test_rule_77_a_cluster_is_founded_once_on_an_empty_server() -> None:
         cluster.add(name, empty=True)
     cluster.run(5)
     assert {s.replica.term for s in cluster.servers.values()} == {0}, "an empty server never campaigns"
-    assert cluster.step("a", events.Founded(configuration("abc"))).change == Accepted(1, 1, 1)
-    assert cluster.step("a", events.Founded(configuration("abc"))).change is Refusal.HAS_LOG
+    assert cluster.step("a", events.Bootstrapped(configuration("abc"))).change == Accepted(1, 1, 1)
+    assert cluster.step("a", events.Bootstrapped(configuration("abc"))).change is Refusal.HAS_LOG
     cluster.run(3)
     assert cluster["a"].role is Role.LEADER
     assert [members(s) for s in cluster.servers.values()] == ["abc"] * 3
-    assert cluster.step("b", events.Founded(configuration("abc"))).change is Refusal.HAS_LOG
+    assert cluster.step("b", events.Bootstrapped(configuration("abc"))).change is Refusal.HAS_LOG
 
 
 def test_rule_77_a_server_that_has_voted_founds_nothing() -> None:
@@ -980,7 +980,7 @@ def test_rule_77_a_server_that_has_voted_founds_nothing() -> None:
     cluster.add("a", empty=True)
     cluster.advance(1)
     cluster.receive(RequestVote(1, sid("b"), sid("a"), 1, 1))
-    assert cluster.step("a", events.Founded(configuration("a"))).change is Refusal.HAS_LOG
+    assert cluster.step("a", events.Bootstrapped(configuration("a"))).change is Refusal.HAS_LOG
 
 
 def test_all_founding_servers_write_the_same_entry_and_one_campaigns_at_once() -> None:
@@ -988,7 +988,7 @@ def test_all_founding_servers_write_the_same_entry_and_one_campaigns_at_once() -
     for name in "abc":
         cluster.add(name, empty=True)
     for name in "cba":
-        assert cluster.step(name, events.Founded(configuration("abc"), name == "b")).change == Accepted(1, 1, 1)
+        assert cluster.step(name, events.Bootstrapped(configuration("abc"), name == "b")).change == Accepted(1, 1, 1)
     cluster.run(0.2)
     assert cluster["b"].role is Role.LEADER
     cluster.run(3)
@@ -1000,14 +1000,14 @@ def test_a_founding_server_may_have_heard_a_leader_before_it_has_the_first_entry
     cluster.add("a", empty=True)
     cluster.advance(1)
     cluster.receive(Heartbeat(4, sid("b"), sid("a"), 1, 0, 1))
-    assert cluster.step("a", events.Founded(configuration("abc"), False)).change == Accepted(1, 1, 4)
+    assert cluster.step("a", events.Bootstrapped(configuration("abc"), False)).change == Accepted(1, 1, 4)
 
 
 def test_rule_77_a_disk_that_has_forgotten_its_log_founds_nothing() -> None:
     cluster = Cluster(())
     cluster.add("a", empty=True)
     cluster["a"].replica.owe((3, 7))
-    assert cluster.step("a", events.Founded(configuration("a"))).change is Refusal.HAS_LOG
+    assert cluster.step("a", events.Bootstrapped(configuration("a"))).change is Refusal.HAS_LOG
 
 
 def cluster_append_of(cluster: Cluster, leader: str, follower: str) -> AppendEntries:
@@ -1037,6 +1037,6 @@ def test_rule_80_nothing_is_founded_while_a_snapshot_is_installed() -> None:
     cluster.receive(Heartbeat(4, sid("a"), sid("d"), 1, 0, 1))
     cluster.step("d", events.SnapshotReceived(4, sid("a"), 1, snapshot))
     assert cluster["d"].replica.installing
-    assert cluster.step("d", events.Founded(configuration("abcd"), False)).change is Refusal.HAS_LOG
+    assert cluster.step("d", events.Bootstrapped(configuration("abcd"), False)).change is Refusal.HAS_LOG
     cluster.run(1)
     assert cluster["d"].replica.log.last == snapshot.index

@@ -14,7 +14,7 @@ from coordd.messages.peer import (
 from coordd.raft.output import Role
 from coordd.raft.settings import RaftSettings
 from coordd.types import Term
-from tests.unit.raft.builders import accepted, append, beat, grant, refusal, request
+from tests.unit.raft.builders import accepted, append, grant, heartbeat, refusal, request
 from tests.unit.raft.cluster import Cluster, sid
 
 FIVE = ("a", "b", "c", "d", "e")
@@ -37,7 +37,7 @@ def as_role(cluster: Cluster, name: str, role: Role) -> None:
     ("message", "leader"),
     [
         (append(9, "b", "a"), "b"),
-        (beat(9, "b", "a"), "b"),
+        (heartbeat(9, "b", "a"), "b"),
         (AppendResponse(9, sid("b"), sid("a"), 1, 1, 0), None),
         (HeartbeatResponse(9, sid("b"), sid("a"), 1, 1, 0), None),
         (refusal(9, "b", "a"), None),
@@ -62,10 +62,10 @@ def test_a_leader_sends_heartbeats_to_all_followers_at_intervals() -> None:
     cluster.tick("a")
     for _ in range(3):
         assert leader.deadline == pytest.approx(cluster.now + cluster.settings.heartbeat_interval)
-        cluster.beat("a")
-        beats = cluster.drop(Heartbeat)
-        assert [message.receiver for message in beats] == ["b", "c"]
-        assert {message.term for message in beats} == {leader.replica.term}
+        cluster.heartbeat("a")
+        heartbeats = cluster.drop(Heartbeat)
+        assert [message.receiver for message in heartbeats] == ["b", "c"]
+        assert {message.term for message in heartbeats} == {leader.replica.term}
 
 
 @pytest.mark.parametrize(

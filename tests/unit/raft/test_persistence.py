@@ -17,7 +17,7 @@ from coordd.raft import events
 from coordd.raft.output import Role
 from coordd.raft.settings import RaftSettings
 from coordd.types import Index
-from tests.unit.raft.builders import accepted, append, beat, beat_answered, grant, order, request
+from tests.unit.raft.builders import accepted, append, grant, heartbeat, heartbeat_answered, order, request
 from tests.unit.raft.cluster import Cluster, Server, ready, sid, with_leader
 
 T = 0.3
@@ -46,7 +46,7 @@ def test_rule_1_a_newer_term_is_written_in_the_step_that_adopts_it(kind: str) ->
         "append": append(9, "b", "a", (2, 3)),
         "vote": request(9, "b", "a", (9, 9), transfer=True),
         "refused vote": request(9, "b", "a", transfer=True),
-        "beat": beat(9, "b", "a"),
+        "beat": heartbeat(9, "b", "a"),
         "answer": HeartbeatResponse(9, sid("b"), sid("a"), 1, 1, 0),
     }
     output = cluster.receive(message[kind])  # type: ignore[arg-type]
@@ -113,7 +113,7 @@ def test_rule_4_a_rejection_waits_as_well_and_a_heartbeat_answer_does_not() -> N
     cluster = Cluster()
     cluster.receive(append(1, "b", "a", terms=[1]))
     cluster.receive(append(1, "b", "a", (7, 1)))
-    cluster.receive(beat(1, "b", "a"))
+    cluster.receive(heartbeat(1, "b", "a"))
     assert [type(m) for m in cluster.pending(sender="a")] == [HeartbeatResponse]
     cluster.persist("a")
     assert len(cluster.sent(AppendResponse)) == 2
@@ -123,7 +123,7 @@ def test_rule_5_a_commit_index_alone_is_no_write() -> None:
     cluster = Cluster()
     cluster.receive(append(1, "b", "a", terms=[1]))
     cluster.persist("a")
-    output = cluster.receive(beat(1, "b", "a", commit=1))
+    output = cluster.receive(heartbeat(1, "b", "a", commit=1))
     assert output is not None
     assert (output.write, output.committed) == (None, 1)
     output = cluster.receive(append(1, "b", "a", (1, 1), [1]))
@@ -239,7 +239,7 @@ def test_rule_99_a_leader_whose_disk_hangs_falls_silent_and_is_replaced() -> Non
     cluster.advance(cluster.settings.heartbeat_interval)
     cluster.tick("a", stalled=True)
     cluster.propose("a", "x")
-    cluster.receive(beat_answered(cluster, "a", "b", leader.leading.round))
+    cluster.receive(heartbeat_answered(cluster, "a", "b", leader.leading.round))
     assert cluster.network == []
     while leader.role is Role.LEADER:
         cluster.advance(cluster.settings.heartbeat_interval)
@@ -269,7 +269,7 @@ def test_rule_99_a_disk_that_works_again_in_time_costs_nothing() -> None:
     cluster.advance(cluster.settings.heartbeat_interval)
     cluster.tick("a", stalled=True)
     cluster.propose("a", "x")
-    cluster.beat("a")
+    cluster.heartbeat("a")
     assert len(cluster.sent(Heartbeat)) == len(cluster.sent(AppendEntries)) == 2
     cluster.settle()
     assert (leader.role, leader.replica.log.commit) == (Role.LEADER, 2)
@@ -368,7 +368,7 @@ def test_rule_111_who_has_all_that_was_promised_is_elected_by_those_who_forgot(
 def test_rule_111_a_server_that_forgot_does_not_campaign() -> None:
     cluster = Cluster()
     b = forgetful(cluster)
-    cluster.receive(beat(1, "a", "b"))
+    cluster.receive(heartbeat(1, "a", "b"))
     cluster.receive(order(1, "a", "b"))
     cluster.campaign("b")
     assert (b.role, cluster.sent(RequestVote)) == (Role.FOLLOWER, [])
@@ -380,7 +380,7 @@ def test_rule_111_its_acknowledgements_do_not_count_until_it_holds_what_it_once_
     leader = cluster["a"]
     cluster.isolate("c")
     cluster.network.clear()
-    cluster.beat("a")
+    cluster.heartbeat("a")
     cluster.settle()
     cluster.propose("a", "7")
     cluster.settle()
@@ -401,7 +401,7 @@ def test_rule_111_a_rejection_tells_of_it_too() -> None:
 def test_rule_111_once_refilled_it_is_whole() -> None:
     cluster = Cluster()
     b = forgetful(cluster)
-    cluster.beat("a")
+    cluster.heartbeat("a")
     cluster.settle()
     assert (b.log(), b.replica.refilling) == ([1] * 6, False)
     cluster.crash("a")
@@ -449,7 +449,7 @@ def test_rule_111_it_is_whole_with_such_an_entry_also_if_it_had_heard_of_that_te
         cluster.restart("b")
     cluster.heal()
     cluster.drop()
-    cluster.beat("a")
+    cluster.heartbeat("a")
     cluster.deliver(Heartbeat, receiver="b")
     cluster.persist("b")
     assert cluster["b"].disk.hard_state.term == 2
@@ -465,7 +465,7 @@ def test_rule_111_it_is_whole_with_such_an_entry_also_if_it_had_heard_of_that_te
 def give_older_terms(cluster: Cluster) -> None:
     """a gives b its entries up to 9, all of term 2."""
     while cluster["b"].disk.last < 9 or cluster["b"].disk.term(9) != 2:
-        cluster.beat("a")
+        cluster.heartbeat("a")
         cluster.deliver(sender="a", receiver="b")
         cluster.persist("b")
         cluster.deliver(sender="b", receiver="a")
@@ -475,7 +475,7 @@ def refilled_by_older_terms(cluster: Cluster) -> None:
     """b, which had entries 4-6 of term 3 for itself, is given 4-9 of term 2 by a leader of term 4, and not yet its own entry."""
     cluster.elect("a")
     for _ in range(3):
-        cluster.beat("a")
+        cluster.heartbeat("a")
         cluster.settle()
     cluster.heal()
     give_older_terms(cluster)
@@ -525,14 +525,14 @@ def test_rule_111_who_hears_by_a_heartbeat_that_it_has_all_that_is_committed_owe
     assert cluster["a"].replica.log.commit == 3
     cluster.drop(receiver="b")  # the append with a's own entry is lost
     while cluster["a"].replica.log.commit < 10:
-        cluster.beat("a")
+        cluster.heartbeat("a")
         cluster.drop(receiver="b")
         cluster.deliver(sender="a", receiver="c")
         cluster.persist("a")
         cluster.persist("c")
         cluster.deliver(sender="c", receiver="a")
     cluster.drop()
-    cluster.beat("a")
+    cluster.heartbeat("a")
     cluster.deliver(Heartbeat, receiver="b")
     cluster.drop()
     cluster.crash("a")
@@ -552,7 +552,7 @@ def test_rule_36_111_what_an_earlier_life_acknowledged_commits_nothing() -> None
     cluster.crash("b")
     cluster["b"].disk, cluster["b"].trusted = before, False
     cluster.restart("b")
-    cluster.beat("a")
+    cluster.heartbeat("a")
     cluster.deliver(Heartbeat, receiver="b")
     assert cluster["b"].replica.log.commit == 3
     cluster.run(3 * T)
@@ -578,7 +578,7 @@ def test_rule_111_a_disk_that_was_put_back_is_told_by_the_leader_what_it_had_ack
     cluster = Cluster()
     b = put_back(cluster)
     for _ in range(2):  # by the first answer the leader sees that it was started again
-        cluster.beat("a")
+        cluster.heartbeat("a")
         cluster.deliver(Heartbeat, receiver="b")
         cluster.deliver(HeartbeatResponse, sender="b")
         cluster.drop()
@@ -603,7 +603,7 @@ def test_rule_112_no_log_without_what_is_known_to_be_committed_wins() -> None:
     cluster.settle()
     cluster.heal()
     for _ in range(4):
-        cluster.beat("a")
+        cluster.heartbeat("a")
         cluster.deliver(Heartbeat, receiver="c")
         cluster.deliver(HeartbeatResponse, sender="c")
         cluster.drop()
@@ -679,7 +679,7 @@ def test_rule_111_a_server_that_was_only_cut_off_still_owes_what_an_earlier_lead
     cluster.restart("a")
     ready(cluster)
     cluster.heal()
-    cluster.beat("a")
+    cluster.heartbeat("a")
     cluster.deliver(Heartbeat, receiver="b")
     cluster.deliver(HeartbeatResponse, sender="b")
     cluster.drop()
@@ -707,7 +707,7 @@ def test_rule_111_who_only_starts_again_owes_nothing() -> None:
 def test_rule_111_an_old_answer_makes_nobody_forgetful_again() -> None:
     cluster = Cluster()
     forgetful(cluster)
-    cluster.beat("a")
+    cluster.heartbeat("a")
     cluster.settle()
     leader = cluster["a"]
     assert not leader.progress("b").refilling
@@ -720,14 +720,14 @@ def test_rule_111_whoever_was_whole_again_does_not_forget_by_what_a_leader_repla
     cluster = Cluster(tuple("abcde"))
     b = forgetful(cluster, promised=8)
     cluster.isolate("a", "b")
-    cluster.beat("a")
+    cluster.heartbeat("a")
     cluster.settle()
     cluster.propose("a", "7", "8")
     cluster.settle()
     assert (b.log(), b.replica.refilling) == ([1] * 8, False)
     cluster.elect("c")
     cluster.heal()
-    cluster.beat("c")
+    cluster.heartbeat("c")
     cluster.settle()
     assert (b.log(), b.replica.refilling) == ([1] * 6 + [2], False)
 
@@ -737,7 +737,7 @@ def test_rule_111_a_snapshot_refills_too() -> None:
     b = forgetful(cluster)
     assert cluster.compact("a", 6) == 6
     for _ in range(3):
-        cluster.beat("a")
+        cluster.heartbeat("a")
         cluster.settle()
     assert (b.replica.log.base_index, b.replica.refilling) == (6, False)
 
@@ -795,7 +795,7 @@ def with_replaced_entries_again(*, applied: Index) -> Cluster:
 def test_rule_36_111_a_heartbeat_commits_nothing_in_a_log_that_forgot_what_it_acknowledged() -> None:
     cluster = with_replaced_entries_again(applied=3)
     b = cluster["b"]
-    cluster.beat("a")
+    cluster.heartbeat("a")
     cluster.deliver(Heartbeat, receiver="b")
     assert (b.log(), b.replica.log.commit) == ([1, 1, 1, 2, 2, 2], 3)
     cluster.run(3 * T)

@@ -6,7 +6,7 @@ from coordd.messages.peer import Heartbeat
 from coordd.raft import events
 from coordd.raft.output import Role
 from coordd.raft.settings import RaftSettings
-from tests.unit.raft.builders import SESSION, accepted, beat_answered
+from tests.unit.raft.builders import SESSION, accepted, heartbeat_answered
 from tests.unit.raft.cluster import Cluster, sid
 
 T = RaftSettings().election_timeout
@@ -29,10 +29,10 @@ def hold(cluster: Cluster, seconds: float, **priorities: int) -> None:
     """a leads on for a while; its peers answer its heartbeats, and nothing else happens."""
     end = cluster.now + seconds
     while cluster.now < end and cluster.role("a") is Role.LEADER:
-        cluster.beat("a")
+        cluster.heartbeat("a")
         cluster.drop()
         for peer, priority in priorities.items():
-            answer = beat_answered(cluster, "a", peer, cluster["a"].leading.round, priority=priority)
+            answer = heartbeat_answered(cluster, "a", peer, cluster["a"].leading.round, priority=priority)
             cluster.receive(answer)
 
 

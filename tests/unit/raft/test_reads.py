@@ -5,7 +5,7 @@ import pytest
 from coordd.messages.peer import Heartbeat, ReadIndexRequest, ReadIndexResponse
 from coordd.raft import events
 from coordd.raft.settings import RaftSettings
-from tests.unit.raft.builders import accepted, beat_answered, request
+from tests.unit.raft.builders import accepted, heartbeat_answered, request
 from tests.unit.raft.cluster import Cluster, ready, sid, with_leader
 
 T = 0.3
@@ -15,7 +15,7 @@ LEASE = RaftSettings().lease_duration
 def answer(cluster: Cluster, peer: str, number: int | None = None, leader: str = "a") -> None:
     """The peer answers a round (the newest), whatever became of the heartbeat."""
     number = cluster[leader].leading.round if number is None else number
-    cluster.receive(beat_answered(cluster, leader, peer, number))
+    cluster.receive(heartbeat_answered(cluster, leader, peer, number))
 
 
 # --- ReadIndex (rules 54 - 57) ----------------------------------------------------------------------------------------
@@ -60,7 +60,7 @@ def test_rule_54_a_commit_after_the_acceptance_does_not_move_the_index() -> None
 
 def test_rule_54_answers_to_a_round_begun_earlier_do_not_count() -> None:
     cluster, leader = with_leader()
-    cluster.beat("a")
+    cluster.heartbeat("a")
     earlier = leader.leading.round
     cluster.read("a", 1)
     answer(cluster, "b", earlier)
@@ -80,7 +80,7 @@ def test_rule_54_before_the_first_commit_of_the_term_no_read_is_answered() -> No
     assert leader.replica.log.commit == 2
     cluster.read("a", 1)
     for _ in range(2):
-        cluster.beat("a")
+        cluster.heartbeat("a")
         answer(cluster, "b")
         answer(cluster, "c")
     assert leader.reads == {}
@@ -96,7 +96,7 @@ def test_rule_55_an_answer_to_an_earlier_read_does_not_confirm_a_later_one() -> 
     cluster, leader = with_leader()
     cluster.read("a", 1)
     first = leader.leading.round
-    late = beat_answered(cluster, "a", "c", first)
+    late = heartbeat_answered(cluster, "a", "c", first)
     answer(cluster, "b")
     assert leader.reads.pop(1) == 1
     cluster.propose("a", "x")
@@ -115,7 +115,7 @@ def test_rule_55_rounds_rise_and_never_repeat_within_a_term() -> None:
     seen: list[int] = []
     for n in range(5):
         cluster.read("a", n)
-        cluster.beat("a")
+        cluster.heartbeat("a")
         seen += [m.round for m in cluster.sent(Heartbeat, receiver="b")]
         cluster.settle()
     assert seen == sorted(set(seen))
@@ -142,7 +142,7 @@ def test_rule_56_a_heartbeat_takes_waiting_reads_along() -> None:
     cluster, leader = with_leader()
     cluster.read("a", 1)
     cluster.read("a", 2)
-    cluster.beat("a")
+    cluster.heartbeat("a")
     answer(cluster, "b")
     assert leader.reads == {1: 1, 2: 1}
 
@@ -240,7 +240,7 @@ def test_rule_62_a_lost_question_is_given_back_after_an_election_timeout() -> No
     cluster.read("b", 2)
     cluster.drop(ReadIndexRequest)
     assert cluster["b"].deadline <= cluster.now + T / 2 + 1e-9
-    cluster.beat("a")
+    cluster.heartbeat("a")
     cluster.settle()
     cluster.advance(T / 2 - RaftSettings().heartbeat_interval)
     cluster.tick("b")
@@ -269,7 +269,7 @@ def test_an_answer_that_nobody_waits_for_is_ignored() -> None:
 
 def test_rule_59_the_lease_counts_from_when_the_round_was_sent() -> None:
     cluster, leader = with_leader()
-    cluster.beat("a")
+    cluster.heartbeat("a")
     sent = cluster.now
     cluster.advance(LEASE / 2)
     answer(cluster, "b")
@@ -285,7 +285,7 @@ def test_rule_59_a_late_answer_to_an_old_round_does_not_extend_the_lease() -> No
     cluster, leader = with_leader()
     first = cluster.now
     for _ in range(3):
-        cluster.beat("a")
+        cluster.heartbeat("a")
     answer(cluster, "b", leader.leading.round - 3)
     answer(cluster, "c", leader.leading.round - 2)
     sent = first + RaftSettings().heartbeat_interval
@@ -295,7 +295,7 @@ def test_rule_59_a_late_answer_to_an_old_round_does_not_extend_the_lease() -> No
 def test_rule_59_a_round_needs_a_quorum_to_extend_the_lease() -> None:
     cluster, leader = with_leader(tuple("abcde"))
     cluster.advance(LEASE)
-    cluster.beat("a")
+    cluster.heartbeat("a")
     answer(cluster, "b")
     assert not leader.raft.lease_valid(cluster.now)
     answer(cluster, "c")
@@ -322,7 +322,7 @@ def test_rule_58_no_lease_while_leadership_is_handed_over_and_none_after_the_ord
     assert leader.leading.lease_forfeited
     cluster.network.clear()
     for _ in range(7):
-        cluster.beat("a")
+        cluster.heartbeat("a")
         answer(cluster, "b")
         answer(cluster, "c")
     assert leader.leading.transfer is None, "given up"

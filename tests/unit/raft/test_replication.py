@@ -16,7 +16,7 @@ from coordd.raft.output import Accepted, Refusal, Role
 from coordd.raft.progress import ProgressState
 from coordd.raft.settings import RaftSettings
 from coordd.types import Index, Term
-from tests.unit.raft.builders import accepted, append, beat, beat_answered, rejected
+from tests.unit.raft.builders import accepted, append, heartbeat, heartbeat_answered, rejected
 from tests.unit.raft.cluster import Cluster, Server, command, sid
 
 
@@ -82,7 +82,7 @@ def test_rule_35_a_commit_index_never_falls() -> None:
     cluster = Cluster()
     cluster.receive(append(1, "b", "a", terms=[1, 1, 1], commit=3))
     cluster.receive(append(1, "b", "a", (3, 1), terms=[1], commit=1))
-    cluster.receive(beat(1, "b", "a", commit=2))
+    cluster.receive(heartbeat(1, "b", "a", commit=2))
     assert cluster["a"].replica.log.commit == 3
 
 
@@ -92,13 +92,13 @@ def test_rule_36_a_heartbeat_carries_what_that_follower_has() -> None:
     cluster.persist("a")
     cluster.receive(accepted(cluster, "a", "b", 3))
     cluster.network.clear()
-    cluster.beat("a")
+    cluster.heartbeat("a")
     assert {m.receiver: m.commit for m in cluster.sent(Heartbeat)} == {"b": 3, "c": 1}
 
 
 def test_rule_36_a_heartbeat_is_not_believed_beyond_the_logs_end() -> None:
     cluster = Cluster(logs={"a": [1, 1]})
-    cluster.receive(beat(1, "b", "a", commit=9))
+    cluster.receive(heartbeat(1, "b", "a", commit=9))
     assert cluster["a"].replica.log.commit == 2
 
 
@@ -202,8 +202,8 @@ def test_rule_39_a_probe_is_repeated_without_its_entries() -> None:
     assert shapes(cluster, "b") == [(0, 1)]
     for _ in range(3):
         cluster.network.clear()
-        cluster.beat("a")
-        cluster.receive(beat_answered(cluster, "a", "b", leader.leading.round))
+        cluster.heartbeat("a")
+        cluster.receive(heartbeat_answered(cluster, "a", "b", leader.leading.round))
         assert shapes(cluster, "b") == [(0, 0)]
 
 
@@ -219,8 +219,8 @@ def test_rule_39_a_probe_is_one_message_for_each_heartbeat() -> None:
         cluster.propose("a", text)
     assert cluster.sent(AppendEntries) == []
     for expected in (1, 2):
-        cluster.beat("a")
-        cluster.receive(beat_answered(cluster, "a", "b", leader.leading.round))
+        cluster.heartbeat("a")
+        cluster.receive(heartbeat_answered(cluster, "a", "b", leader.leading.round))
         cluster.propose("a", "more")
         assert len(cluster.sent(AppendEntries, receiver="b")) == expected
     assert leader.progress("b").next == 1
@@ -292,8 +292,8 @@ def test_rule_40_with_a_full_window_each_heartbeat_answer_brings_one_empty_appen
         cluster.propose("a", text)
     for _ in range(3):
         cluster.network.clear()
-        cluster.beat("a")
-        cluster.receive(beat_answered(cluster, "a", "b", leader.leading.round))
+        cluster.heartbeat("a")
+        cluster.receive(heartbeat_answered(cluster, "a", "b", leader.leading.round))
         assert shapes(cluster, "b") == [(4, 0)]
 
 
@@ -304,7 +304,7 @@ def test_rule_40_47_a_stream_recovers_when_all_in_flight_is_lost(window: int) ->
         cluster.propose("a", text)
     cluster.drop(receiver="b")
     cluster.persist("a")
-    cluster.beat("a")
+    cluster.heartbeat("a")
     cluster.settle()
     assert leader.progress("b").match == 6
     assert cluster["b"].entries() == leader.entries()
@@ -333,7 +333,7 @@ def test_rule_40_47_a_stream_from_disk_recovers_too() -> None:
     cluster.restart("b")
     leader.progress("b").boot = cluster["b"].boot
     for _ in range(10):
-        cluster.beat("a")
+        cluster.heartbeat("a")
         cluster.settle()
     assert leader.progress("b").match == leader.replica.log.last
 
@@ -343,7 +343,7 @@ def test_rule_41_a_caught_up_follower_recovers_from_probing_by_a_heartbeat() -> 
     cluster, leader = streaming()
     cluster.step("a", events.PeerUnreachable(sid("b")))
     assert leader.progress("b").state is ProgressState.PROBE
-    cluster.beat("a")
+    cluster.heartbeat("a")
     cluster.deliver(Heartbeat)
     cluster.deliver(HeartbeatResponse)
     assert shapes(cluster, "b") == [(1, 0)]
@@ -492,7 +492,7 @@ def evicting(tail: int = 20) -> Cluster:
 def probing_from_disk(cluster: Cluster) -> Server:
     """c has refused a probe: what it needs is on a's disk alone, and a has asked for it."""
     cluster.heal()
-    cluster.beat("a")
+    cluster.heartbeat("a")
     for _ in range(4):
         cluster.deliver()
         cluster.persist("c")
@@ -550,7 +550,7 @@ def test_rule_45_uncommitted_bytes_are_bounded() -> None:
     assert cluster.propose("a", "").proposal is Refusal.BUSY
     assert (leader.replica.log.last, leader.leading.uncommitted_bytes) == (3, 10), "a refusal has no effect"
     cluster.heal()
-    cluster.beat("a")
+    cluster.heartbeat("a")
     cluster.settle()
     assert leader.leading.uncommitted_bytes == 0
     assert isinstance(cluster.propose("a", "12").proposal, Accepted)
@@ -632,6 +632,6 @@ def test_rule_44_an_entry_of_a_deposed_leader_may_be_replaced_and_its_place_tell
     cluster.persist("a")
     cluster.elect("b")
     cluster.heal()
-    cluster.beat("b")
+    cluster.heartbeat("b")
     cluster.settle()
     assert cluster["a"].log() == [1, 2], "the proposer sees another term at its index"

@@ -9,7 +9,7 @@ import pytest
 from coordd.raft import events
 from coordd.raft.output import Role
 from coordd.types import Configuration, SnapshotMeta
-from tests.unit.raft.builders import SESSION, beat, install
+from tests.unit.raft.builders import SESSION, heartbeat, install
 from tests.unit.raft.cluster import Cluster, configuration, sid
 
 JOINT = msgspec.structs.replace(configuration("bcd", "a"), outgoing=(sid("a"), sid("b"), sid("c")), leaving=(sid("a"),))
@@ -28,7 +28,7 @@ def test_a_server_is_what_the_snapshot_says(before: str, after: str) -> None:
     known: Configuration = AFTER[after]
     cluster = Cluster(*BEFORE[before])
     server = cluster["a"]
-    cluster.receive(beat(3, "b", "a"))
+    cluster.receive(heartbeat(3, "b", "a"))
     snapshot = SnapshotMeta(11, 3, 0, known, 9)
     cluster.receive(install(3, "b", "a", snapshot))
     cluster.step("a", events.SnapshotReceived(3, sid("b"), SESSION, snapshot))

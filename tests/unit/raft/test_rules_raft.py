@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from coordd.messages.peer import TimeoutNow, VoteResponse
 from coordd.raft import events
 from coordd.raft.output import Accepted, Refusal, Role
-from tests.unit.raft.builders import append, beat, grant, refusal, request
+from tests.unit.raft.builders import append, grant, heartbeat, refusal, request
 from tests.unit.raft.cluster import Cluster, member, sid
 
 
@@ -32,7 +32,7 @@ def test_rule_25_61_the_promise_holds_against_candidates_of_the_own_term_too(res
     deaf all the same, or somebody else leads while the old leader's lease lasts."""
     cluster = Cluster(terms=dict.fromkeys("abc", 1))
     cluster.advance(1)
-    cluster.receive(beat(1, "a", "b"))
+    cluster.receive(heartbeat(1, "a", "b"))
     cluster.receive(refusal(2, "c", "b"))
     cluster.persist("b")
     if restarted:
@@ -69,10 +69,10 @@ def test_rule_90_a_follower_that_lost_its_state_is_not_chosen_until_it_has_anoth
     cluster.propose("a", "x")
     for name in "bc":
         cluster.step(name, events.StateLost())
-    cluster.beat("a")
+    cluster.heartbeat("a")
     cluster.settle()
     cluster.step("b", events.StateRestored(1))
-    cluster.beat("a")
+    cluster.heartbeat("a")
     cluster.settle()
     assert cluster.step("a", events.TransferRequested()).transfer == "b"
     assert [m.receiver for m in cluster.sent(TimeoutNow)] == ["b"]
@@ -85,12 +85,12 @@ def test_a_target_without_a_state_is_told_when_it_has_one() -> None:
     cluster = Cluster()
     cluster.elect("a")
     cluster.step("b", events.StateLost())
-    cluster.beat("a")
+    cluster.heartbeat("a")
     cluster.settle()
     assert cluster.step("a", events.TransferRequested(sid("b"))).transfer == "b"
     assert cluster.sent(TimeoutNow) == []
     cluster.step("b", events.StateRestored(1))
-    cluster.beat("a")
+    cluster.heartbeat("a")
     cluster.settle()
     assert cluster.role("b") is Role.LEADER
 
@@ -99,7 +99,7 @@ def test_a_leader_that_is_removed_names_nobody_without_a_state() -> None:
     cluster = Cluster(("a", "b"))
     leader = cluster.elect("a")
     cluster.step("b", events.StateLost())
-    cluster.beat("a")
+    cluster.heartbeat("a")
     cluster.settle()
     cluster.step("a", events.ChangeRequested(events.RemoveServers((sid("a"),)), force=True))
     cluster.settle()
@@ -114,11 +114,11 @@ def test_rule_71_somebody_with_a_state_stays() -> None:
     cluster = Cluster(("a", "b"))
     cluster.elect("a")
     cluster.step("b", events.StateLost())
-    cluster.beat("a")
+    cluster.heartbeat("a")
     cluster.settle()
     leave = events.ChangeRequested(events.RemoveServers((sid("a"),)))
     assert cluster.step("a", leave).change is Refusal.WOULD_LOSE_QUORUM
     cluster.step("b", events.StateRestored(1))
-    cluster.beat("a")
+    cluster.heartbeat("a")
     cluster.settle()
     assert isinstance(cluster.step("a", leave).change, Accepted)

@@ -10,7 +10,17 @@ from coordd.raft.output import Role
 from coordd.raft.progress import ProgressState
 from coordd.raft.snapshots import streamed_behind
 from coordd.types import Member, SnapshotMeta
-from tests.unit.raft.builders import SESSION, accepted, append, beat, beat_answered, install, order, rejected, request
+from tests.unit.raft.builders import (
+    SESSION,
+    accepted,
+    append,
+    heartbeat,
+    heartbeat_answered,
+    install,
+    order,
+    rejected,
+    request,
+)
 from tests.unit.raft.cluster import Cluster, Server, configuration, sid
 
 
@@ -35,7 +45,7 @@ def needing() -> tuple[Cluster, Server]:
     cluster = Cluster()
     leader = lagging(cluster)
     cluster.heal()
-    cluster.beat("a")
+    cluster.heartbeat("a")
     cluster.receive(rejected(cluster, "a", "c", leader.progress("c").next - 1, (0, 0)))
     cluster["c"].trusted = True
     cluster.network.clear()
@@ -131,7 +141,7 @@ def test_rule_80_nothing_else_touches_the_log_while_a_snapshot_is_installed() ->
         output = cluster.receive(message)
         assert output is not None
         assert (output.write, output.expect_snapshot, output.messages_after_persist) == (None, None, [])
-    cluster.receive(beat(1, "b", "a", commit=2))
+    cluster.receive(heartbeat(1, "b", "a", commit=2))
     assert cluster["a"].replica.log.commit == 1
     assert cluster.step("a", events.SnapshotReceived(1, sid("b"), SESSION, snapshot(7))).install_snapshot is None
     assert cluster.step("a", events.CompactionAsked(1)).compact == 0
@@ -142,7 +152,7 @@ def test_rule_80_nothing_else_touches_the_log_while_a_snapshot_is_installed() ->
 
 def test_rule_28_no_campaign_while_a_snapshot_is_installed() -> None:
     cluster = Cluster(terms={"a": 1})
-    cluster.receive(beat(1, "b", "a"))
+    cluster.receive(heartbeat(1, "b", "a"))
     cluster.step("a", events.SnapshotReceived(1, sid("b"), SESSION, snapshot(5)))
     cluster.campaign("a")
     cluster.receive(order(1, "b", "a"))
@@ -156,7 +166,7 @@ def test_rule_81_the_acknowledgement_says_what_is_persisted_and_goes_to_the_pres
     cluster = Cluster()
     cluster.receive(install(1, "b", "a", snapshot(5)))
     cluster.step("a", events.SnapshotReceived(1, sid("b"), SESSION, snapshot(5)))
-    cluster.receive(beat(2, "c", "a"))
+    cluster.receive(heartbeat(2, "c", "a"))
     cluster.persist("a")
     assert cluster.sent(AppendResponse) == [], (
         "under the new term it would depose somebody, under the old one it is void"
@@ -195,9 +205,9 @@ def test_rule_82_appends_pause_and_heartbeats_go_on_while_a_snapshot_is_sent() -
     cluster.propose("a", "x")
     assert cluster.sent(AppendEntries, receiver="c") == []
     assert len(cluster.sent(AppendEntries, receiver="b")) == 1
-    cluster.beat("a")
+    cluster.heartbeat("a")
     assert [m.receiver for m in cluster.sent(Heartbeat)] == ["b", "c"]
-    cluster.receive(beat_answered(cluster, "a", "c", leader.leading.round))
+    cluster.receive(heartbeat_answered(cluster, "a", "c", leader.leading.round))
     assert cluster.sent(AppendEntries, receiver="c") == []
     assert len(leader.wanted_snapshots) == 1, "asked for once"
     before = leader.progress("c").next
@@ -210,7 +220,7 @@ def test_rule_82_a_snapshot_is_only_sent_to_a_follower_that_shows_life() -> None
     leader = lagging(cluster)
     cluster.settle()
     for _ in range(3):
-        cluster.beat("a")
+        cluster.heartbeat("a")
         cluster.settle()
     assert leader.wanted_snapshots == []
 
@@ -221,8 +231,8 @@ def test_rule_82_a_failed_snapshot_is_tried_again_with_the_next_heartbeat_answer
     leader.wanted_snapshots.clear()
     cluster.step("a", events.SnapshotFailed(sid("c"), wanted.session))
     assert leader.wanted_snapshots == []
-    cluster.beat("a")
-    cluster.receive(beat_answered(cluster, "a", "c", leader.leading.round))
+    cluster.heartbeat("a")
+    cluster.receive(heartbeat_answered(cluster, "a", "c", leader.leading.round))
     assert [again.peer for again in leader.wanted_snapshots] == ["c"]
 
 
@@ -243,8 +253,8 @@ def test_rule_81_a_lost_acknowledgement_is_asked_for_behind_the_snapshot() -> No
     cluster.step("a", events.SnapshotSent(sid("c"), session, 10))
     assert (leader.progress("c").state, leader.progress("c").next) == (ProgressState.PROBE, 11)
     assert cluster.sent(AppendEntries, receiver="c") == []
-    cluster.beat("a")
-    cluster.receive(beat_answered(cluster, "a", "c", leader.leading.round))
+    cluster.heartbeat("a")
+    cluster.receive(heartbeat_answered(cluster, "a", "c", leader.leading.round))
     assert [m.previous_index for m in cluster.sent(AppendEntries, receiver="c")] == [10]
 
 
@@ -271,7 +281,7 @@ def test_rule_81_an_acknowledgement_below_the_base_does_not(index: int) -> None:
 def test_a_restart_of_the_follower_ends_the_transfer() -> None:
     cluster, leader = needing()
     leader.progress("c").boot = 1
-    cluster.receive(beat_answered(cluster, "a", "c", 1, boot=2))
+    cluster.receive(heartbeat_answered(cluster, "a", "c", 1, boot=2))
     assert leader.progress("c").state is not ProgressState.REPLICATE
     assert any("c" in output.stop_snapshot for _, _, output in cluster.trace)
 

@@ -6,7 +6,7 @@ from coordd.errors import InvariantError
 from coordd.messages.peer import RequestVote, TimeoutNow
 from coordd.raft import events
 from coordd.raft.output import Role
-from tests.unit.raft.builders import SESSION, beat, grant, order
+from tests.unit.raft.builders import SESSION, grant, heartbeat, order
 from tests.unit.raft.cluster import Cluster, sid
 from tests.unit.raft.test_snapshots import snapshot
 
@@ -16,7 +16,7 @@ T = 0.3
 def test_rule_28_without_a_state_nobody_campaigns() -> None:
     cluster = Cluster(terms={"a": 1})
     cluster.step("a", events.StateLost())
-    cluster.receive(beat(1, "b", "a"))
+    cluster.receive(heartbeat(1, "b", "a"))
     cluster.campaign("a")
     cluster.receive(order(1, "b", "a"))
     assert (cluster["a"].role, cluster.pending(RequestVote)) == (Role.FOLLOWER, [])
@@ -33,7 +33,7 @@ def test_rule_28_without_a_state_nobody_takes_office() -> None:
 def test_a_leader_without_a_state_steps_down_if_nobody_takes_over() -> None:
     cluster = Cluster()
     leader = cluster.elect("a")
-    cluster.beat("a")
+    cluster.heartbeat("a")
     cluster.settle()
     cluster.step("a", events.StateLost())
     cluster.drop(TimeoutNow)

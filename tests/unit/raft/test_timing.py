@@ -6,21 +6,21 @@ from coordd.messages.peer import Heartbeat, HeartbeatResponse, RequestVote
 from coordd.raft.output import Role
 from coordd.raft.settings import RaftSettings
 from coordd.raft.timing import Timing
-from tests.unit.raft.builders import SESSION, beat_answered, grant, request
+from tests.unit.raft.builders import SESSION, grant, heartbeat_answered, request
 from tests.unit.raft.cluster import Cluster, sid, with_leader
 
-FLOOR, CEILING, BEAT = 0.3, 3.0, 0.06
+FLOOR, CEILING, HEARTBEAT = 0.3, 3.0, 0.06
 LEASE = RaftSettings().lease_duration
 
 
 def timing() -> Timing:
-    return Timing(FLOOR, CEILING, BEAT)
+    return Timing(FLOOR, CEILING, HEARTBEAT)
 
 
 def trips(subject: Timing, trip: float, count: int = 16, now: float = 0.0) -> float:
     """Heartbeats go out, and a quorum's answers take this long. Returns the time at the end."""
     for _ in range(count):
-        now += BEAT
+        now += HEARTBEAT
         subject.confirmed(trip, now)
         subject.announce(now)
     return now
@@ -61,7 +61,7 @@ def test_it_never_leaves_its_bounds(slow: float) -> None:
     assert FLOOR <= subject.announce(0.0) <= CEILING
     subject.heard_leader(0.000_001)
     assert subject.election_timeout == FLOOR
-    assert Timing(FLOOR, 0.1, BEAT).announce(0.0) == FLOOR
+    assert Timing(FLOOR, 0.1, HEARTBEAT).announce(0.0) == FLOOR
 
 
 def test_a_few_measurements_say_nothing() -> None:
@@ -115,9 +115,9 @@ def test_rounds_made_for_reads_do_not_push_the_others_out() -> None:
 def test_it_rises_at_once_and_falls_after_a_long_while() -> None:
     subject = timing()
     now = trips(subject, 0.08)
-    end = trips(subject, 0.001, int(29 / BEAT), now)
+    end = trips(subject, 0.001, int(29 / HEARTBEAT), now)
     assert subject.election_timeout == pytest.approx(0.825)
-    end = trips(subject, 0.001, int(3 / BEAT), end)
+    end = trips(subject, 0.001, int(3 / HEARTBEAT), end)
     assert subject.election_timeout == FLOOR
     trips(subject, 0.08, 6, end)
     assert subject.election_timeout == pytest.approx(0.825)
@@ -126,9 +126,9 @@ def test_it_rises_at_once_and_falls_after_a_long_while() -> None:
 def test_it_falls_no_further_than_what_was_wanted_meanwhile() -> None:
     subject = timing()
     now = trips(subject, 0.2)
-    now = trips(subject, 0.001, int(20 / BEAT), now)
-    now = trips(subject, 0.05, int(1 / BEAT), now)
-    now = trips(subject, 0.001, int(11 / BEAT), now)
+    now = trips(subject, 0.001, int(20 / HEARTBEAT), now)
+    now = trips(subject, 0.05, int(1 / HEARTBEAT), now)
+    now = trips(subject, 0.001, int(11 / HEARTBEAT), now)
     assert subject.election_timeout == pytest.approx(0.525)
 
 
@@ -137,9 +137,9 @@ def test_a_new_leader_goes_on_from_what_it_was_told() -> None:
     subject.heard_leader(1.5)
     subject.took_office()
     assert subject.announce(1.0) == 1.5
-    now = trips(subject, 0.001, int(29 / BEAT), 1.0)
+    now = trips(subject, 0.001, int(29 / HEARTBEAT), 1.0)
     assert subject.election_timeout == 1.5
-    trips(subject, 0.001, int(3 / BEAT), now)
+    trips(subject, 0.001, int(3 / HEARTBEAT), now)
     assert subject.election_timeout == FLOOR
 
 
@@ -151,7 +151,7 @@ def slow_network(cluster: Cluster, trip: float, rounds: int = 40) -> None:
     leader = cluster["a"]
     under_way: list[tuple[float, HeartbeatResponse]] = []
     for _ in range(rounds):
-        cluster.advance(BEAT)
+        cluster.advance(HEARTBEAT)
         while under_way and under_way[0][0] <= cluster.now:
             cluster.receive(under_way.pop(0)[1])
         cluster.tick("a")
@@ -208,10 +208,10 @@ def test_rule_59_a_longer_timeout_makes_no_longer_lease() -> None:
     """A follower that starts again remembers no longer promise than its settings' floor."""
     cluster, leader = with_leader()
     slow_network(cluster, 0.15)
-    cluster.beat("a")
+    cluster.heartbeat("a")
     sent = cluster.now
     for peer in "bc":
-        cluster.receive(beat_answered(cluster, "a", peer, leader.leading.round, promise=1.8))
+        cluster.receive(heartbeat_answered(cluster, "a", peer, leader.leading.round, promise=1.8))
     assert leader.leading.lease_until == pytest.approx(sent + LEASE)
 
 
@@ -219,8 +219,8 @@ def test_rule_59_a_longer_timeout_makes_no_longer_lease() -> None:
 def test_rule_59_a_lease_is_no_longer_than_what_those_who_answered_promise(promise: float, share: float) -> None:
     """Settings differ while an operator changes them from one server to the next."""
     cluster, leader = with_leader()
-    cluster.beat("a")
-    cluster.receive(beat_answered(cluster, "a", "b", leader.leading.round, promise=promise))
+    cluster.heartbeat("a")
+    cluster.receive(heartbeat_answered(cluster, "a", "b", leader.leading.round, promise=promise))
     assert leader.leading.lease_until == pytest.approx(cluster.now + LEASE * share)
 
 
@@ -240,8 +240,8 @@ def test_check_quorum_waits_for_as_long_as_the_followers_do() -> None:
     cluster.network.clear()
     began = cluster.now
     while leader.role is Role.LEADER:
-        cluster.beat("a")
-    assert 1.8 - 4 * BEAT < cluster.now - began < 1.8 + 2 * BEAT
+        cluster.heartbeat("a")
+    assert 1.8 - 4 * HEARTBEAT < cluster.now - began < 1.8 + 2 * HEARTBEAT
 
 
 def test_a_vote_that_comes_too_late_makes_a_candidate_patient_until_it_hears_a_leader() -> None:

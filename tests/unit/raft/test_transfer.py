@@ -42,7 +42,7 @@ def test_rule_87_a_target_that_lags_is_told_when_it_has_everything_durably() -> 
 def test_rule_87_the_order_is_given_once() -> None:
     cluster, _ = with_leader()
     transfer(cluster, "b")
-    cluster.beat("a")
+    cluster.heartbeat("a")
     cluster.receive(accepted(cluster, "a", "b", 1))
     assert len(cluster.sent(TimeoutNow)) == 1
 

@@ -36,10 +36,10 @@ def hello(server: ServerId, *, cluster: str = "", cluster_name: str = "test", la
     return Hello(name or server_name(server), server, 1, cluster_name, cluster, last, level=levels.SUPPORTED)
 
 
-def settings(folder: Path, **given: Any) -> ServerSettings:
+def settings(directory: Path, **given: Any) -> ServerSettings:
     """Those of s1, with the defaults of all that is not given."""
-    usual = {"raft_address": "10.0.0.1:8310", "client_address": "10.0.0.1:8311", "key_file": folder / "key"}
-    return ServerSettings(name="s1", cluster_name="test", data_dir=folder, **{**usual, **given})
+    usual = {"raft_address": "10.0.0.1:8310", "client_address": "10.0.0.1:8311", "key_file": directory / "key"}
+    return ServerSettings(name="s1", cluster_name="test", data_dir=directory, **{**usual, **given})
 
 
 def literal() -> Resolver:

@@ -14,13 +14,13 @@ MakeWorld = Callable[..., World]
 
 @pytest.fixture
 def make_desk(tmp_path: Path) -> Iterator[MakeDesk]:
-    """`make_desk(servers=3, lead=True, founded=True, **limits)`."""
+    """`make_desk(servers=3, lead=True, bootstrapped=True, **limits)`."""
     desks: list[Desk] = []
 
-    def make(servers: int = 3, *, lead: bool = True, founded: bool = True, **limits: int) -> Desk:
-        folder = tmp_path / f"desk{len(desks)}"
-        desks.append(Desk(folder, servers, founded=founded, limits=LimitSettings(**limits)))
-        if lead and founded:
+    def make(servers: int = 3, *, lead: bool = True, bootstrapped: bool = True, **limits: int) -> Desk:
+        directory = tmp_path / f"desk{len(desks)}"
+        desks.append(Desk(directory, servers, bootstrapped=bootstrapped, limits=LimitSettings(**limits)))
+        if lead and bootstrapped:
             desks[-1].lead()
         return desks[-1]
 
@@ -45,11 +45,11 @@ def upgraded(make_desk: MakeDesk) -> Desk:
 
 @pytest.fixture
 def make_world(tmp_path: Path) -> Iterator[MakeWorld]:
-    """`make_world(servers=1, lead=False, founded=True)`."""
+    """`make_world(servers=1, lead=False, bootstrapped=True)`."""
     worlds: list[World] = []
 
-    def make(servers: int = 1, *, lead: bool = False, founded: bool = True) -> World:
-        worlds.append(World(tmp_path / f"world{len(worlds)}", servers, founded=founded))
+    def make(servers: int = 1, *, lead: bool = False, bootstrapped: bool = True) -> World:
+        worlds.append(World(tmp_path / f"world{len(worlds)}", servers, bootstrapped=bootstrapped))
         if lead:
             worlds[-1].lead()
         return worlds[-1]

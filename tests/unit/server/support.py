@@ -35,15 +35,15 @@ from coordd.messages.peer import (
     VoteResponse,
 )
 from coordd.raft.core import Raft
-from coordd.raft.events import Founded
+from coordd.raft.events import Bootstrapped
 from coordd.raft.output import SendSnapshot
 from coordd.raft.settings import RaftSettings
 from coordd.server.assembly import Parts
-from coordd.server.deps import AppliedBatch, Ports
+from coordd.server.deps import AppliedBatch, Deps
 from coordd.server.peers.links import PeerLinks
 from coordd.server.peers.roster import Contact, Roster
 from coordd.server.rpc.replies import Waiter
-from coordd.server.runtime.metrics import Observed
+from coordd.server.runtime.metrics import ServerMetrics
 from coordd.server.settings import ClientSettings, LimitSettings
 from coordd.state.machine import Machine
 from coordd.storage.log_store import LogStore
@@ -150,12 +150,12 @@ class Wire:
         """How often the roster has changed."""
         self.sent: list[RaftMessage] = []
         self.wanted: list[StateWanted] = []
-        self.beats: list[Beats] = []
+        self.heartbeats: list[Beats] = []
         self.cut: set[ServerId] = set()
 
     def send(self, message: PeerMessage) -> bool:
         if isinstance(message, Beats):
-            self.beats.append(message)
+            self.heartbeats.append(message)
             return True
         assert not isinstance(message, Hello | SnapshotChunk | SnapshotCredit | StateDigest)
         if message.receiver in self.cut:
@@ -188,9 +188,9 @@ class Log:
     debug = warning = error = info
 
 
-def ports(**given: Any) -> Ports:
+def ports(**given: Any) -> Deps:
     """Those of a part that needs no others."""
-    return cast(Ports, SimpleNamespace(**given))
+    return cast(Deps, SimpleNamespace(**given))
 
 
 class Shelf:
@@ -238,16 +238,16 @@ class World:
 
     def __init__(
         self,
-        folder: Path,
+        directory: Path,
         servers: int = 1,
         *,
-        founded: bool = True,
+        bootstrapped: bool = True,
         seed: int = 1,
         limits: LimitSettings | None = None,
     ) -> None:
         self.now = 1000.0
-        self.folder = folder
-        self.files = SnapshotStore(folder)
+        self.directory = directory
+        self.files = SnapshotStore(directory)
         self.answering = True
         self.round = 0
         """Of the heartbeats that were heard."""
@@ -262,21 +262,21 @@ class World:
         """Whether the loop was told to watch something, or to stop."""
         self.start_gateway: Callable[[], Any] = lambda: None
         self.settings = builders.settings(
-            folder, clients=ClientSettings(expiry_s=60, reap_after_s=100), limits=limits or LimitSettings()
+            directory, clients=ClientSettings(expiry_s=60, reap_after_s=100), limits=limits or LimitSettings()
         )
         listed = [Contact(f"s{n}", f"10.0.0.{n}:8310", f"10.0.0.{n}:8311", KEY(f"s{n}")) for n in (1, 2, 3)]
         self.roster = Roster(KEY("s1"), listed)
         self.resolver = builders.literal()
         self.open()
-        if founded:
+        if bootstrapped:
             members = (member(self.me), *map(member, self.peers))
             self.configuration = Configuration("c1", "test", tuple(sorted(members, key=lambda m: m.id)))
-            self.node.found(Founded(self.configuration), self.now)
+            self.node.found(Bootstrapped(self.configuration), self.now)
             self.settle()
 
     def open(self) -> None:
         """Start on what the folder holds."""
-        self.store = LogStore.open(self.folder, "s1")
+        self.store = LogStore.open(self.directory, "s1")
         self.me = self.store.identity.server
         recovered = self.store.recover()
         if not recovered.base.state_file:
@@ -285,7 +285,7 @@ class World:
         self.disk = SlowDisk(self.store)
         self.wire = Wire()
         self.shelf = Shelf(self.files)
-        self.observed = Observed()
+        self.observed = ServerMetrics()
         self.ports = self._ports()
         self.parts = Parts(
             self.ports, Machine.open(str(self.files.path(recovered.base.state_file))), cast(Any, self.shelf)
@@ -294,8 +294,8 @@ class World:
         self.node.on_configuration = self._configured
         self.node.start(self.me, self.store.identity.boot, recovered, self.now)
 
-    def _ports(self) -> Ports:
-        return Ports(
+    def _ports(self) -> Deps:
+        return Deps(
             settings=self.settings,
             hello=builders.hello(self.me),
             raft=Raft(RaftSettings(), random.Random(self.seed)),
@@ -306,17 +306,17 @@ class World:
             requests=self.mailbox,
             answers=self.told,
             files=self.files,
-            reserve=Reserve(self.folder, 0),
-            helper=cast(Any, None),  # nobody turns what has work for them
+            reserve=Reserve(self.directory, 0),
+            worker=cast(Any, None),  # nobody turns what has work for them
             flusher=cast(Any, None),
-            observed=self.observed,
+            server_metrics=self.observed,
             log=cast(Any, self.log),
             clock=lambda: self.now,
             wall=lambda: self.wall,
             open_state=Machine.open,
             start_gateway=lambda: self.start_gateway(),
             watch=lambda thing, begins: self.watched.append(begins),
-            figures=lambda: {"extra": 1},
+            metrics=lambda: {"extra": 1},
         )
 
     def _configured(self) -> None:
@@ -338,8 +338,8 @@ class World:
         for completion in self.disk.perform(count):
             self.node.completed(completion, self.now)
 
-    def apply(self, most: int = 512) -> AppliedBatch | None:
-        batch = self.node.apply_some(most, self.now)
+    def apply(self, maximum: int = 512) -> AppliedBatch | None:
+        batch = self.node.apply_some(maximum, self.now)
         if batch is not None:
             self.batches.append(batch)
         return batch
@@ -386,7 +386,7 @@ class World:
         """Two heartbeats of a leader of term 5: the second proves by what it has heard that it is not old."""
         for number in (1, 2):
             self.round += 1
-            beat = Heartbeat(
+            heartbeat = Heartbeat(
                 5,
                 self.peers[0],
                 self.me,
@@ -398,7 +398,7 @@ class World:
                 self.round - 1 if number == 2 else 0,
                 heard_in=self.node.raft.replica.boot,
             )
-            self.node.receive(beat, self.now)
+            self.node.receive(heartbeat, self.now)
 
     def depose(self, term: Term | None = None) -> None:
         """Another server leads now, in a later term."""
@@ -447,12 +447,17 @@ class Desk:
     """A world whose clients ask: requests go in as frames, and replies are collected."""
 
     def __init__(
-        self, folder: Path, servers: int = 1, *, founded: bool = True, limits: LimitSettings | None = None
+        self, directory: Path, servers: int = 1, *, bootstrapped: bool = True, limits: LimitSettings | None = None
     ) -> None:
-        self.world = world = World(folder, servers, founded=founded, limits=limits)
-        self.told, self.mailbox, self.beats, self.roster = world.told, world.mailbox, world.wire.beats, world.roster
+        self.world = world = World(directory, servers, bootstrapped=bootstrapped, limits=limits)
+        self.told, self.mailbox, self.heartbeats, self.roster = (
+            world.told,
+            world.mailbox,
+            world.wire.heartbeats,
+            world.roster,
+        )
         parts = world.parts
-        self.levels, self.duties, self.relay = parts.levels, parts.duties, parts.beats
+        self.levels, self.duties, self.relay = parts.levels, parts.duties, parts.heartbeats
         self.log_reader, self.operator, self.side = parts.log_reader, parts.operator, parts.clients
         self._number = 0
 

@@ -151,8 +151,8 @@ def test_what_finds_no_path_is_counted(stage: Stage) -> None:
         "test",
         [("dc2", False, 1, "cut")],
     )
-    figures = stage.gateway.figures()
-    assert (figures["datacenters_joined"], figures["datacenters_cut"], figures["datacenter_refused"]) == (1, 1, 1)
+    metrics = stage.gateway.metrics()
+    assert (metrics["datacenters_joined"], metrics["datacenters_cut"], metrics["datacenter_refused"]) == (1, 1, 1)
 
 
 def test_a_line_that_still_connects_is_not_told_as_lost(stage: Stage) -> None:
@@ -219,7 +219,7 @@ def forgotten(child: Child) -> int:
 def test_reads_that_wait_elsewhere_leave_room_and_end_with_their_clients(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(gateway, "MOST_WAITING", 64)
+    monkeypatch.setattr(gateway, "MAX_WAITING", 64)
     child = stage.joined()
     assert waits(stage, 20, b"greedy") == ["busy"] * 4
     assert waits(stage, 16, b"modest") == []
@@ -241,7 +241,7 @@ def test_reads_that_wait_elsewhere_leave_room_and_end_with_their_clients(
 def test_clients_without_a_token_leave_room_for_those_whose_token_was_accepted_there(
     guarded: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(gateway, "MOST_WAITING", 64)
+    monkeypatch.setattr(gateway, "MAX_WAITING", 64)
     child = guarded.joined(token=ROOT)
     child.heard()
     guarded.desk.ask(ASKED, token="of dc2")
@@ -330,11 +330,11 @@ def test_a_group_is_no_datacenter_and_its_id_is_learned(stage: Stage) -> None:
     for groups, names in ((False, []), (True, ["metrics"])):
         shown = expect(Datacenters, stage.desk.answer(DatacentersRequest(groups)))
         assert [one.name for one in shown.joined] == names
-    figures = stage.gateway.figures()
-    assert [figures[name] for name in ("datacenters_joined", "groups", "groups_cut")] == [0, 1, 0]
+    metrics = stage.gateway.metrics()
+    assert [metrics[name] for name in ("datacenters_joined", "groups", "groups_cut")] == [0, 1, 0]
     child.say(g.Told((g.Line("metrics", False, 0, 9000, "cut", configured.joined[0].servers, "c9"),)))
     stage.tick()
-    assert stage.gateway.figures()["groups_cut"] == 1
+    assert stage.gateway.metrics()["groups_cut"] == 1
     stage.tick(12)
     fault = "its servers belong to another cluster now"
     child.say(g.Told((g.Line("metrics", False, 1000, 10, fault, configured.joined[0].servers, "c10"),)))

@@ -47,7 +47,7 @@ def ask(port: HealthPort, world: World, request: bytes) -> bytes:
 
 
 def test_a_leader_is_ready_and_a_server_without_a_cluster_alive(port: HealthPort, tmp_path: Path) -> None:
-    world = World(tmp_path / "a", founded=False)
+    world = World(tmp_path / "a", bootstrapped=False)
     assert ask(port, world, b"GET /alive HTTP/1.1\r\nHost: s1\r\n\r\n").startswith(b"HTTP/1.1 200 ")
     assert ask(port, world, b"GET /ready HTTP/1.0\r\n\r\n").endswith(b"belongs to no cluster yet\n")
     world = World(tmp_path / "b")

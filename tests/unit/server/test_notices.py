@@ -17,7 +17,7 @@ class Room:
 
     def __init__(self, world: World) -> None:
         self.world = world
-        self.founding_asked = False
+        self.bootstrap_asked = False
         self.knows_cluster = False
         self.overview = self
         self.step = "found one"
@@ -67,8 +67,8 @@ def test_an_election_is_no_reason_to_say_anything(make_world: MakeWorld) -> None
 def test_a_server_without_a_cluster_says_once_what_is_to_be_done(
     make_world: MakeWorld, asked: bool, expected: list[tuple[int, str]]
 ) -> None:
-    room = Room(make_world(3, founded=False))
-    room.founding_asked = asked
+    room = Room(make_world(3, bootstrapped=False))
+    room.bootstrap_asked = asked
     room.wait(100)
     assert room.said == expected
     room.knows_cluster, room.step = True, "join that one"

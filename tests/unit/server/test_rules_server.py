@@ -10,7 +10,7 @@ from coordd.messages.client import Read, ReadResult
 from coordd.messages.command import KvPut
 from coordd.messages.query import KvGet
 from coordd.server import daemon
-from coordd.server.runtime.metrics import Observed
+from coordd.server.runtime.metrics import ServerMetrics
 from coordd.server.settings import ServerSettings, core_settings
 from coordd.settings.config import load
 from tests.unit.server.support import Desk
@@ -43,7 +43,7 @@ def test_rule_64_reads_leave_the_log_alone(desk: Desk, consistency: str) -> None
 
 def test_rule_101_a_loop_that_stood_still_shows_though_a_heartbeat_waited(monkeypatch: pytest.MonkeyPatch) -> None:
     """It is taken in first, and puts the next deadline off."""
-    loop, never = MagicMock(_observed=Observed(), _often_at=float("inf")), float("inf")
+    loop, never = MagicMock(_observed=ServerMetrics(), _often_at=float("inf")), float("inf")
     loop._clients.awake = loop._snapshots.active = loop._small_writes.waiting = False
     loop._node.machine.applied = loop._node.committed = 0
     loop._care.scrubbing.next_at, loop._node.next_deadline = never, 90.0
@@ -56,7 +56,7 @@ def test_rule_101_a_loop_that_stood_still_shows_though_a_heartbeat_waited(monkey
 
 def test_rule_101_what_follows_a_slow_write_in_a_turn_happens_after_it(monkeypatch: pytest.MonkeyPatch) -> None:
     """The core has heard of the write's end: its time never falls."""
-    loop, time_now = MagicMock(_observed=Observed(), _often_at=0.0), [100.0]
+    loop, time_now = MagicMock(_observed=ServerMetrics(), _often_at=0.0), [100.0]
 
     def write() -> bool:
         time_now[0] += 5.0
@@ -79,4 +79,4 @@ def test_a_leader_whose_state_is_lost_tells_its_figures(tmp_path: Path) -> None:
     loop._writer.latency.quantile.return_value = loop._clients.proposals.latency.quantile.return_value = 0.0
     loop._node.raft.replica.election_timeout, loop._settings.data_dir = 1.0, tmp_path
     loop._clients.proposals.__len__.return_value = loop._clients.watches.__len__.return_value = 0
-    assert daemon.Daemon._figures(loop)["state_bytes"] == 0
+    assert daemon.Daemon._metrics(loop)["state_bytes"] == 0

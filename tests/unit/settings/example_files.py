@@ -162,7 +162,7 @@ def _facts(row: Row) -> str:
         facts.append("required")
     elif setting.default != Path():  # then the help says what counts
         facts.append(f"default: {_words(setting.default)}")
-    if setting.least is not None:
+    if setting.minimum is not None:
         facts.append(re.sub(r"\d{4,}", lambda number: f"{int(number[0]):_}", setting.allowed(row.kind)))
     elif setting.choices or setting.form:
         facts.append(setting.allowed(row.kind))

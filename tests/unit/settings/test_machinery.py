@@ -29,8 +29,8 @@ from coordd_agent.settings import DASHBOARD
 class Inner:
     """[inner]"""
 
-    size: int = setting("a size", default=5, unit="bytes", least=1, most=10)
-    ratio: float = setting("a ratio", default=0.5, least=0, most=1)
+    size: int = setting("a size", default=5, unit="bytes", minimum=1, maximum=10)
+    ratio: float = setting("a ratio", default=0.5, minimum=0, maximum=1)
 
 
 @table
@@ -38,7 +38,7 @@ class Item:
     """[[items]]"""
 
     name: str = setting("a name", form=NAME)
-    port: int = setting("a port", default=0, least=0, most=65535)
+    port: int = setting("a port", default=0, minimum=0, maximum=65535)
 
 
 @table

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from coordd.server.runtime.metrics import Observed
+from coordd.server.runtime.metrics import ServerMetrics
 
 CONFIGS = Path(__file__).parents[3] / "configs"
 RULES = CONFIGS / "prometheus-rules.yml"
@@ -21,8 +21,8 @@ def expressions() -> list[str]:
 
 def test_every_figure_is_one_that_servers_or_agents_tell() -> None:
     """Of `coordctl info`, with the ending that `consul/metrics.py` gives it."""
-    source = "\n".join(path.read_text() for folder in SOURCES for path in (CONFIGS.parent / folder).rglob("*.py"))
-    told = set(re.findall(r'"(\w+)"', source)) | set(Observed.__slots__) | {"up"}
+    source = "\n".join(path.read_text() for directory in SOURCES for path in (CONFIGS.parent / directory).rglob("*.py"))
+    told = set(re.findall(r'"(\w+)"', source)) | set(ServerMetrics.__slots__) | {"up"}
     text = RULES.read_text(encoding="utf-8") + "\n".join(expressions())
     used = set(re.findall(r"\bcoordd_(?:agent_)?([a-z0-9_]+)", text))
     forms = {name: {name, name.removesuffix("_seconds") + "_ms", name.removesuffix("_total")} for name in used}

@@ -53,7 +53,7 @@ def put(values: dict[str, Any], dotted: str, value: Any) -> None:
     [
         ({"raft.election_ms": 100}, "raft.election_ms = 100: must be at least 3 heartbeats"),
         ({"raft.max_inflight_bytes": 2048}, "raft.max_inflight_bytes = 2048: must be at least max_append_bytes"),
-        ({"clients.beat_timeout_ms": 1500}, "clients.beat_timeout_ms = 1500: must be at least 2 beats"),
+        ({"clients.heartbeat_timeout_ms": 1500}, "clients.heartbeat_timeout_ms = 1500: must be at least 2 beats"),
         ({"servers.0.raft_address": "0.0.0.0:8310"}, "servers[0].raft_address = '0.0.0.0:8310': means every address"),
         ({"client_advertise": "[::]:8311"}, "client_advertise = '[::]:8311': means every address"),
         ({"client_address": "10.0.0.1:8310"}, "client_address = '10.0.0.1:8310': must differ from raft_address"),

@@ -56,7 +56,7 @@ from coordd.types import Configuration, Member, ServerId, Term
 from tests.unit.state.test_properties import random_command, random_steps
 from tests.unit.state.world import SECOND, entry
 
-FOLDER = Path(__file__).with_name("recorded")
+DIRECTORY = Path(__file__).with_name("recorded")
 RULES = '{"key": {"web/": "write", "web/secret": "deny"}, "service": {"": "read"}, "operator": "read"}'
 SERVERS = tuple(
     Member(ServerId(f"{name}#{'0' * 32}"), f"10.0.0.{n}:8310", f"10.0.0.{n}:8311", name * 40, voter=name != "c")
@@ -769,7 +769,7 @@ def kind_of(one: bytes) -> str:
 
 
 def file_of(level: int) -> Path:
-    return FOLDER / f"level-{level}.jsonl"
+    return DIRECTORY / f"level-{level}.jsonl"
 
 
 def load(path: Path) -> list[Line]:

@@ -36,7 +36,7 @@ from coordd.messages.mirror import (
 )
 from coordd.messages.query import KvGet, KvList, Query, ReadTransaction, Transacted
 from coordd.messages.usage import GetUsage
-from coordd.state.groups import MOST_HOMES
+from coordd.state.groups import MAX_HOMES
 from coordd.state.limits import Limits
 from coordd.types import Configuration, Member, ServerId
 from tests.unit.state.datacenters.test_mirror import info, pairs, part, pull
@@ -425,7 +425,7 @@ def test_a_group_that_is_lost_for_good_keeps_no_keys_locked(main: World) -> None
 
 
 def test_few_prefixes_can_move(main: World) -> None:
-    for number in range(MOST_HOMES):
+    for number in range(MAX_HOMES):
         main.done(MoveKeys(f"{number}/", "metrics"))
     assert code(main, MoveKeys(P, "metrics")) == "busy"
 

@@ -30,7 +30,7 @@ def test_sessions_their_owners_and_clients(world: World) -> None:
     assert machine.sessions_room == (2, Limits().sessions)
     assert machine.session_owners() == {"s1": "a1"}
     assert machine.clients_alive() == [client]
-    assert machine.most_events == Limits().events
+    assert machine.max_events == Limits().events
 
 
 def test_the_end_of_a_session_without_a_node_is_its_owners(world: World) -> None:

@@ -241,13 +241,13 @@ def test_a_file_is_read_once_unless_it_must_be_changed(
     if prepare is not None:
         prepare(path)
     before = path.read_bytes()
-    demand = machine_module._demand_whole
+    require = machine_module._require_whole
 
     def noted(path: str, machine: Machine) -> None:
         read.append(path)
-        demand(path, machine)
+        require(path, machine)
 
-    monkeypatch.setattr(machine_module, "_demand_whole", noted)
+    monkeypatch.setattr(machine_module, "_require_whole", noted)
     found = Machine.open_as_it_is(str(path))
     assert (found is not None) == (prepare is None)
     assert path.read_bytes() == before
@@ -378,8 +378,8 @@ def test_somebody_elses_database_is_left_alone(tmp_path: Path) -> None:
     assert checksums(tmp_path) == before
 
 
-def checksums(folder: Path) -> dict[str, str]:
-    return {path.name: sha256(path.read_bytes()).hexdigest() for path in folder.iterdir()}
+def checksums(directory: Path) -> dict[str, str]:
+    return {path.name: sha256(path.read_bytes()).hexdigest() for path in directory.iterdir()}
 
 
 def test_a_folder_that_does_not_exist(tmp_path: Path) -> None:

@@ -48,10 +48,10 @@ SOME = Authorizer(
 
 @pytest.fixture(autouse=True)
 def small_pages(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pages, "MOST_ROWS", 4)
-    monkeypatch.setattr(pages, "MOST_KEYS", 3)
-    monkeypatch.setattr(pages, "MOST_BYTES", 100)
-    monkeypatch.setattr(pages, "MOST_LOCKS", 2)
+    monkeypatch.setattr(pages, "MAX_ROWS", 4)
+    monkeypatch.setattr(pages, "MAX_KEYS", 3)
+    monkeypatch.setattr(pages, "MAX_BYTES", 100)
+    monkeypatch.setattr(pages, "MAX_LOCKS", 2)
 
 
 @pytest.fixture
@@ -193,7 +193,7 @@ def test_the_index_of_a_prefix_is_kept_up_to_date(world: World) -> None:
 
 
 def test_indexes_are_kept_for_the_prefixes_asked_for_last(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(topics, "_MOST_PREFIXES", 2)
+    monkeypatch.setattr(topics, "_MAX_PREFIXES", 2)
     known = topics.PrefixIndexes()
     for prefix in ("a", "bb", "a", "cc", "ddd"):
         known.keep(prefix, 1)

@@ -10,7 +10,7 @@ from coordd.messages.query import Transacted
 from coordd.state.machine import Machine
 from tests.unit.state import recording
 
-FILES = sorted(recording.FOLDER.glob("level-*.jsonl"))
+FILES = sorted(recording.DIRECTORY.glob("level-*.jsonl"))
 
 
 def test_every_level_has_its_file() -> None:

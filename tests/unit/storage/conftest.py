@@ -14,8 +14,8 @@ def _close_logs(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     opened: list[LogStore] = []
     real = LogStore.open
 
-    def opening(folder: Path, name: str, **options: Any) -> LogStore:
-        opened.append(real(folder, name, **options))
+    def opening(directory: Path, name: str, **options: Any) -> LogStore:
+        opened.append(real(directory, name, **options))
         return opened[-1]
 
     monkeypatch.setattr(LogStore, "open", opening)

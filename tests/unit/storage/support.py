@@ -38,31 +38,31 @@ def entry(text: str, size: int = 0) -> bytes:
 
 
 def append(
-    sequence: int, first: int, texts: list[str], term: int = 1, vote: ServerId | None = None, size: int = 0
+    sequence: int, first: int, strings: list[str], term: int = 1, vote: ServerId | None = None, size: int = 0
 ) -> LogWrite:
     """A write that appends entries of one term."""
-    entries = [entry(text, size) for text in texts]
+    entries = [entry(text, size) for text in strings]
     return LogWrite(sequence, HardState(term, vote), LogSlice(first, entries, ((first, term),)))
 
 
-def filled(folder: Path, count: int, size: int = 0, per_write: int = 1, wal_limit: int = 1 << 24) -> LogStore:
+def filled(directory: Path, count: int, size: int = 0, per_write: int = 1, wal_limit: int = 1 << 24) -> LogStore:
     """An open log with entries "e1", "e2", ….."""
-    store = LogStore.open(folder, NAME, wal_limit=wal_limit)
+    store = LogStore.open(directory, NAME, wal_limit=wal_limit)
     store.recover()
     for first in range(1, count + 1, per_write):
-        texts = [f"e{index}" for index in range(first, min(first + per_write, count + 1))]
-        store.write([append(first, first, texts, size=size)])
+        strings = [f"e{index}" for index in range(first, min(first + per_write, count + 1))]
+        store.write([append(first, first, strings, size=size)])
     return store
 
 
-def reopen(store: LogStore, folder: Path) -> LogStore:
+def reopen(store: LogStore, directory: Path) -> LogStore:
     """Stop the log as a server does that ends, and open it again."""
     store.close()
-    return LogStore.open(folder, NAME)
+    return LogStore.open(directory, NAME)
 
 
-def mark_of(folder: Path) -> Mark:
-    mark = read_mark(folder / "high_water")
+def mark_of(directory: Path) -> Mark:
+    mark = read_mark(directory / "high_water")
     assert mark is not None
     return mark
 
@@ -77,19 +77,19 @@ def contents(store: LogStore | JournaledLog) -> list[bytes]:
     return found
 
 
-def copy_of(folder: Path) -> Path:
+def copy_of(directory: Path) -> Path:
     """The files as they are now, as a SIGKILL would leave them."""
-    number = sum(1 for path in folder.parent.iterdir() if path.name.startswith(f"{folder.name}-copy"))
-    target = folder.with_name(f"{folder.name}-copy{number}")
-    shutil.copytree(folder, target)
+    number = sum(1 for path in directory.parent.iterdir() if path.name.startswith(f"{directory.name}-copy"))
+    target = directory.with_name(f"{directory.name}-copy{number}")
+    shutil.copytree(directory, target)
     return target
 
 
-def fingerprint(folder: Path) -> dict[str, str]:
+def fingerprint(directory: Path) -> dict[str, str]:
     """Names and checksums of all files."""
     return {
-        str(path.relative_to(folder)): hashlib.sha256(path.read_bytes()).hexdigest()
-        for path in sorted(folder.rglob("*"))
+        str(path.relative_to(directory)): hashlib.sha256(path.read_bytes()).hexdigest()
+        for path in sorted(directory.rglob("*"))
         if path.is_file()
     }
 

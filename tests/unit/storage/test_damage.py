@@ -57,21 +57,21 @@ def stopped(tmp_path: Path) -> Path:
     return tmp_path / "stopped"
 
 
-def refused(folder: Path, text: str) -> None:
+def refused(directory: Path, text: str) -> None:
     """Opening fails, says why in one sentence with the path, and changes nothing. Nobody is told to empty the only folder
     that has the data."""
-    before = fingerprint(folder)
+    before = fingerprint(directory)
     with pytest.raises(DamagedError, match=text) as caught:
-        LogStore.open(folder, NAME)
-    assert str(folder) in str(caught.value)
+        LogStore.open(directory, NAME)
+    assert str(directory) in str(caught.value)
     assert "\n" not in str(caught.value)
     assert ("empty folder" in str(caught.value)) == ("if other servers have the data" in str(caught.value))
-    assert fingerprint(folder) == before
+    assert fingerprint(directory) == before
 
 
-def forgotten(folder: Path) -> tuple[int, LogStore]:
+def forgotten(directory: Path) -> tuple[int, LogStore]:
     """The log opens, shorter than it promised to be; what is left is a beginning of what was written."""
-    store = LogStore.open(folder, NAME)
+    store = LogStore.open(directory, NAME)
     recovered = store.recover()
     assert recovered.promised == COUNT
     assert recovered.tail.last < COUNT
@@ -171,12 +171,12 @@ def test_the_wal_reader_agrees_with_sqlite_at_every_cut(crashed: Path, tmp_path:
     wal = (crashed / "raft.db-wal").read_bytes()
     rng = random.Random(7)
     for number in range(25):
-        folder = tmp_path / f"cut{number}"
-        folder.mkdir()
-        shutil.copy(crashed / "raft.db", folder)
-        (folder / "raft.db-wal").write_bytes(wal[: rng.randrange(len(wal))])
-        ours = read_frames(folder / "raft.db-wal")
-        with closing(sqlite3.connect(folder / "raft.db")) as connection:
+        directory = tmp_path / f"cut{number}"
+        directory.mkdir()
+        shutil.copy(crashed / "raft.db", directory)
+        (directory / "raft.db-wal").write_bytes(wal[: rng.randrange(len(wal))])
+        ours = read_frames(directory / "raft.db-wal")
+        with closing(sqlite3.connect(directory / "raft.db")) as connection:
             connection.execute("SELECT count(*) FROM entries")
             frames = connection.execute("PRAGMA wal_checkpoint").fetchone()[1]
         assert max(0, ours.end - 32) // (24 + 4096) == frames
@@ -238,18 +238,18 @@ def test_an_installed_base_keeps_the_promise_only_if_it_reaches_it(crashed: Path
 
 def test_a_log_of_an_older_time_is_amnesia_although_it_is_longer(tmp_path: Path) -> None:
     """A database put back from before a replacement: complete in itself, but not what was acknowledged last."""
-    folder = tmp_path / "data"
-    filled(folder, 10).close()
-    old = (folder / "raft.db").read_bytes()
-    store = LogStore.open(folder, NAME)
+    directory = tmp_path / "data"
+    filled(directory, 10).close()
+    old = (directory / "raft.db").read_bytes()
+    store = LogStore.open(directory, NAME)
     store.write([append(1, 5, ["x", "y", "z"], term=2)])
     store.close()
-    (folder / "raft.db").write_bytes(old)
-    store = LogStore.open(folder, NAME)
+    (directory / "raft.db").write_bytes(old)
+    store = LogStore.open(directory, NAME)
     recovered = store.recover()
     assert (recovered.promised, recovered.tail.last) == (7, 6)
     assert contents(store) == [entry(f"e{index}") for index in range(1, 7)]
-    store = reopen(store, folder)
+    store = reopen(store, directory)
     assert (store.recover().promised, store.last) == (7, 6)
 
 
@@ -290,15 +290,15 @@ def test_flips_in_the_database_are_refused_or_change_nothing(stopped: Path, tmp_
     size = (stopped / "raft.db").stat().st_size
     outcomes = {"refused": 0, "forgotten": 0, "harmless": 0}
     for number in range(80):
-        folder = tmp_path / f"flip{number}"
-        shutil.copytree(stopped, folder)
+        directory = tmp_path / f"flip{number}"
+        shutil.copytree(stopped, directory)
         offset = rng.randrange(size)
-        scribble(folder / "raft.db", offset)
-        before = fingerprint(folder)
+        scribble(directory / "raft.db", offset)
+        before = fingerprint(directory)
         try:
-            store = LogStore.open(folder, NAME)
+            store = LogStore.open(directory, NAME)
         except StorageError:
-            assert fingerprint(folder) == before, offset
+            assert fingerprint(directory) == before, offset
             outcomes["refused"] += 1
             continue
         recovered = store.recover()
@@ -334,14 +334,14 @@ def test_damage_in_a_wal_that_is_already_checkpointed_mixes_nothing(tmp_path: Pa
     store.compact(Base(10))
     store.checkpoint()
     wanted = contents(store)
-    folder = copy_of(tmp_path / "data")
-    end = read_frames(folder / "raft.db-wal").end
-    scribble(folder / "raft.db-wal", rng.randrange(32, end))
-    before = fingerprint(folder)
+    directory = copy_of(tmp_path / "data")
+    end = read_frames(directory / "raft.db-wal").end
+    scribble(directory / "raft.db-wal", rng.randrange(32, end))
+    before = fingerprint(directory)
     try:
-        store = LogStore.open(folder, NAME)
+        store = LogStore.open(directory, NAME)
     except DamagedError:
-        assert fingerprint(folder) == before
+        assert fingerprint(directory) == before
         return
     recovered = store.recover()
     assert recovered.promised == 30
@@ -353,9 +353,9 @@ def test_what_is_read_was_synced_before(crashed: Path, monkeypatch: pytest.Monke
     """A kill leaves commits that no fsync has covered; the next start must not report them as durable."""
     synced, before_reading = set[str](), set[str]()
 
-    def look(folder: Path, used: bool, tail_bytes: int) -> object:
+    def look(directory: Path, used: bool, tail_bytes: int) -> object:
         before_reading.update(synced)
-        return examine(folder, used, tail_bytes)
+        return examine(directory, used, tail_bytes)
 
     monkeypatch.setattr("coordd.storage.files.sync_file", lambda _, path, data_only: synced.add(path.name))
     monkeypatch.setattr("coordd.storage.opening.examine", look)
@@ -423,9 +423,9 @@ def _empty(name: str) -> Callable[[Path], object]:
 def test_missing_and_foreign_files_are_refused(
     request: pytest.FixtureRequest, state: str, change: Callable[[Path], object], text: str
 ) -> None:
-    folder: Path = request.getfixturevalue(state)
-    change(folder)
-    refused(folder, text)
+    directory: Path = request.getfixturevalue(state)
+    change(directory)
+    refused(directory, text)
 
 
 def test_both_databases_gone_is_refused_as_long_as_there_is_an_identity(stopped: Path) -> None:
@@ -557,9 +557,9 @@ def test_every_byte_of_a_slot_counts(tmp_path: Path, offset: int) -> None:
 # --- Entries of a newer term that had been replaced by older ones -----------------------------------------------------
 
 
-def of_term(first: int, texts: list[str], term: int, now: int) -> LogWrite:
+def of_term(first: int, strings: list[str], term: int, now: int) -> LogWrite:
     """Entries of `term`, stored in term `now`."""
-    return LogWrite(9, HardState(now), append(1, first, texts, term).slice)
+    return LogWrite(9, HardState(now), append(1, first, strings, term).slice)
 
 
 def replaced_in_vain(tmp_path: Path, last: int) -> Path:
@@ -568,17 +568,17 @@ def replaced_in_vain(tmp_path: Path, last: int) -> Path:
     store.write([of_term(4, ["x", "y", "z"], 3, 3)])
     end = read_frames(tmp_path / "data" / "raft.db-wal").end
     store.write([of_term(4, [f"n{index}" for index in range(4, last + 1)], 2, 4)])
-    folder = copy_of(tmp_path / "data")
+    directory = copy_of(tmp_path / "data")
     store.close()
-    scribble(folder / "raft.db-wal", end + 100)
-    return folder
+    scribble(directory / "raft.db-wal", end + 100)
+    return directory
 
 
 @pytest.mark.parametrize("last", [5, 9])
 def test_a_log_that_lost_what_had_replaced_newer_entries_knows_that_it_forgot(tmp_path: Path, last: int) -> None:
-    folder = replaced_in_vain(tmp_path, last)
+    directory = replaced_in_vain(tmp_path, last)
     for _ in range(2):
-        store = LogStore.open(folder, NAME)
+        store = LogStore.open(directory, NAME)
         assert store.recover().forgot
         store.close()
 

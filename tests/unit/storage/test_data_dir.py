@@ -44,13 +44,13 @@ def test_a_new_folder_is_closed_to_others(tmp_path: Path) -> None:
 
 
 def test_a_folder_is_closed_to_others_unless_it_has_other_things_in_it(tmp_path: Path) -> None:
-    folder = tmp_path / "data"
-    folder.mkdir(mode=0o755)
-    filled(folder, 1).close()
-    assert folder.stat().st_mode & 0o777 == 0o700
-    folder.chmod(0o755)
-    LogStore.open(folder, NAME).close()
-    assert folder.stat().st_mode & 0o777 == 0o700
+    directory = tmp_path / "data"
+    directory.mkdir(mode=0o755)
+    filled(directory, 1).close()
+    assert directory.stat().st_mode & 0o777 == 0o700
+    directory.chmod(0o755)
+    LogStore.open(directory, NAME).close()
+    assert directory.stat().st_mode & 0o777 == 0o700
     home = tmp_path / "home"
     home.mkdir(mode=0o755)
     (home / "letters").touch()
@@ -74,14 +74,14 @@ def test_the_identity_stays_and_starts_are_counted(tmp_path: Path) -> None:
 def test_starts_are_counted_even_if_the_identity_file_is_an_old_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    folder = tmp_path / "data"
-    LogStore.open(folder, NAME).close()
-    old = (folder / "identity.json").read_bytes()
+    directory = tmp_path / "data"
+    LogStore.open(directory, NAME).close()
+    old = (directory / "identity.json").read_bytes()
     monkeypatch.setattr(time, "time", lambda: 0.0)  # a clock that was set back is of no use
     for _ in range(3):
-        LogStore.open(folder, NAME).close()
-    (folder / "identity.json").write_bytes(old)
-    store = LogStore.open(folder, NAME)
+        LogStore.open(directory, NAME).close()
+    (directory / "identity.json").write_bytes(old)
+    store = LogStore.open(directory, NAME)
     assert store.identity.boot == 5
 
 
@@ -100,52 +100,52 @@ def test_a_folder_that_was_put_back_to_what_it_was_gets_no_number_twice(
 
 
 def test_the_folder_of_another_server_or_cluster_is_refused(tmp_path: Path) -> None:
-    folder = tmp_path / "data"
-    store = LogStore.open(folder, NAME)
+    directory = tmp_path / "data"
+    store = LogStore.open(directory, NAME)
     store.join("cluster-a")
     store.join("cluster-a")
     with pytest.raises(StorageError, match="belongs to cluster cluster-a, not to cluster-b"):
         store.join("cluster-b")
     store.close()
-    before = fingerprint(folder)
+    before = fingerprint(directory)
     with pytest.raises(StorageError, match="belongs to server s1, not to s9"):
-        LogStore.open(folder, "s9")
-    assert fingerprint(folder) == before
-    identity = read_identity(folder, NAME)
+        LogStore.open(directory, "s9")
+    assert fingerprint(directory) == before
+    identity = read_identity(directory, NAME)
     assert identity is not None
     assert identity.cluster_id == "cluster-a"
-    assert json.loads((folder / "identity.json").read_text())["name"] == NAME
+    assert json.loads((directory / "identity.json").read_text())["name"] == NAME
 
 
 def test_a_start_cut_short_is_begun_again(tmp_path: Path) -> None:
     """The files of a first start appear in an order that lets every beginning of it be completed."""
-    folder = tmp_path / "data"
-    LogStore.open(folder, NAME).close()
-    (folder / "identity.json").unlink()
-    again = copy_of(folder)
+    directory = tmp_path / "data"
+    LogStore.open(directory, NAME).close()
+    (directory / "identity.json").unlink()
+    again = copy_of(directory)
     assert LogStore.open(again, NAME).recover().tail.last == 0
-    (folder / "high_water").unlink()
-    again = copy_of(folder)
+    (directory / "high_water").unlink()
+    again = copy_of(directory)
     assert LogStore.open(again, NAME).recover().tail.last == 0
-    (folder / "raft.db").rename(folder / "raft.db.new")
-    scribble(folder / "raft.db.new", 0, 100)
-    assert LogStore.open(folder, NAME).recover().tail.last == 0
+    (directory / "raft.db").rename(directory / "raft.db.new")
+    scribble(directory / "raft.db.new", 0, 100)
+    assert LogStore.open(directory, NAME).recover().tail.last == 0
 
 
 def test_a_folder_in_use_by_another_process_is_refused(tmp_path: Path) -> None:
-    folder = tmp_path / "data"
+    directory = tmp_path / "data"
     process = subprocess.Popen(
-        [sys.executable, "-c", HOLD, str(folder)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+        [sys.executable, "-c", HOLD, str(directory)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     )
     with process:
         assert process.stdout is not None
         assert process.stdout.readline() == "open\n"
-        before = fingerprint(folder)
+        before = fingerprint(directory)
         with pytest.raises(InUseError, match="in use by another process"):
-            LogStore.open(folder, NAME)
-        assert fingerprint(folder) == before
+            LogStore.open(directory, NAME)
+        assert fingerprint(directory) == before
         process.kill()
-    store = LogStore.open(folder, NAME)
+    store = LogStore.open(directory, NAME)
     assert store.identity.boot > 1
 
 
@@ -166,17 +166,17 @@ def test_a_path_that_is_no_folder_is_refused(tmp_path: Path) -> None:
 
 @pytest.mark.needs("root")
 def test_a_user_without_permission_is_told_so(tmp_path: Path) -> None:
-    folder = tmp_path / "data"
-    filled(folder, 1).close()
+    directory = tmp_path / "data"
+    filled(directory, 1).close()
     for path in (tmp_path, *list(tmp_path.parents)[:3]):
         if path.stat().st_uid == 0 and path.name != "tmp":
             path.chmod(path.stat().st_mode | 0o055)
-    before = fingerprint(folder)
-    asked = [sys.executable, "-c", OPEN_AS_NOBODY, str(folder)]
+    before = fingerprint(directory)
+    asked = [sys.executable, "-c", OPEN_AS_NOBODY, str(directory)]
     answer = subprocess.run(asked, capture_output=True, text=True, timeout=60, check=False)
-    assert str(folder) in answer.stdout, answer
+    assert str(directory) in answer.stdout, answer
     assert "user id 65534" in answer.stdout
-    assert fingerprint(folder) == before
+    assert fingerprint(directory) == before
 
 
 def test_every_bit_of_the_identity_counts(tmp_path: Path) -> None:

@@ -62,14 +62,14 @@ def write_without_end(store: LogStore) -> None:
 
 @pytest.mark.needs("mounts")
 def test_a_full_disk_is_survived_and_restarted_on(small: Path) -> None:
-    folder = small / "data"
-    store = filled(folder, 20, size=3000)
+    directory = small / "data"
+    store = filled(directory, 20, size=3000)
     ballast = fill(small)
-    with pytest.raises(DiskFullError, match=str(folder)):
+    with pytest.raises(DiskFullError, match=str(directory)):
         write_without_end(store)
     index = store.last + 1
     assert len(contents(store)) == store.last
-    store = reopen(store, folder)
+    store = reopen(store, directory)
     assert store.recover().promised == store.last == index - 1
     assert len(contents(store)) == index - 1
     with pytest.raises(DiskFullError):
@@ -77,7 +77,7 @@ def test_a_full_disk_is_survived_and_restarted_on(small: Path) -> None:
     ballast.unlink()
     store.write([append(index, index, [f"e{index}"], size=3000)])
     store.compact(Base(index - 5))
-    again = reopen(store, folder)
+    again = reopen(store, directory)
     assert again.recover().promised == again.last == index
     again.close()
 
@@ -110,32 +110,32 @@ def test_a_log_is_not_used_before_its_identity_has_found_space(tmp_path: Path, m
         patch.setattr(identity, "write_durably", full)
         with pytest.raises(DiskFullError):
             LogStore.open(tmp_path / "data", NAME)
-    folder = copy_of(tmp_path / "data")  # as the process, which ends, leaves it
-    filled(folder, 3).close()
+    directory = copy_of(tmp_path / "data")  # as the process, which ends, leaves it
+    filled(directory, 3).close()
     with monkeypatch.context() as patch:  # of a later start it only tells the number, which the mark has too
         patch.setattr(identity, "write_durably", full)
-        store = LogStore.open(folder, NAME)
+        store = LogStore.open(directory, NAME)
     assert store.last == 3
-    assert reopen(store, folder).identity.boot > store.identity.boot > 1
+    assert reopen(store, directory).identity.boot > store.identity.boot > 1
 
 
 def test_evidence_without_room_takes_up_none(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     store = filled(tmp_path / "data", 10, size=3000)
-    folder = copy_of(tmp_path / "data")
+    directory = copy_of(tmp_path / "data")
     store.close()
-    os.truncate(folder / "raft.db-wal", 20_000)
+    os.truncate(directory / "raft.db-wal", 20_000)
 
     copy = shutil.copyfile
 
     def cramped(source: Path, target: Path) -> None:
         copy(source, target)
-        if target.parent == folder:
+        if target.parent == directory:
             raise OSError(errno.ENOSPC, "no space")
 
     monkeypatch.setattr(shutil, "copyfile", cramped)
-    recovered = LogStore.open(folder, NAME).recover()
+    recovered = LogStore.open(directory, NAME).recover()
     assert recovered.tail.last < recovered.promised == 10
-    assert not list(folder.glob("*.damaged-*"))
+    assert not list(directory.glob("*.damaged-*"))
 
 
 @pytest.mark.needs("mounts")
@@ -213,13 +213,13 @@ def test_the_end_of_a_database_is_dropped_within_its_log(tmp_path: Path, first: 
         assert vacuum.drop_end(path, 0) > 0, "nothing is unused"
         connection.execute("DELETE FROM t WHERE n < 10" if first else "DELETE FROM t WHERE n >= 10")
         (before,), size = connection.execute("PRAGMA page_count").fetchone(), path.stat().st_size
-        least = vacuum.drop_end(path, 0)
+        minimum = vacuum.drop_end(path, 0)
         (after,) = connection.execute("PRAGMA page_count").fetchone()
         assert after < before
         assert path.stat().st_size == size
-        assert (least > 0) == first
+        assert (minimum > 0) == first
         written = wal.stat().st_size
-        vacuum.drop_end(path, least)
+        vacuum.drop_end(path, minimum)
         assert (wal.stat().st_size == written) == first
         assert connection.execute("PRAGMA integrity_check").fetchone() == ("ok",)
 
@@ -251,9 +251,9 @@ def test_a_file_system_that_does_not_tell_its_size_is_not_full(tmp_path: Path, m
 
 def test_a_start_without_room_says_how_much_it_needs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     store = filled(tmp_path / "data", 1000, size=3000)
-    folder = copy_of(tmp_path / "data")
+    directory = copy_of(tmp_path / "data")
     store.close()
 
     monkeypatch.setattr(LogStore, "_take_over", Mock(side_effect=DiskFullError("no space")))
     with pytest.raises(DiskFullError, match=r"raft.db: free \d MiB on its disk, or make that larger"):
-        LogStore.open(folder, NAME)
+        LogStore.open(directory, NAME)

@@ -40,9 +40,9 @@ BLOCK = 4096
 MARK = "high_water"
 
 
-def journaled(folder: Path, count: int = 0, stored: int = 0, full_bytes: int = COPY_BYTES) -> JournaledLog:
+def journaled(directory: Path, count: int = 0, stored: int = 0, full_bytes: int = COPY_BYTES) -> JournaledLog:
     """A log whose entries "e1", "e2", … are in raft.db up to `stored`, and behind that in the journal alone."""
-    log = JournaledLog(filled(folder, stored), full_bytes)
+    log = JournaledLog(filled(directory, stored), full_bytes)
     tend(log)
     for index in range(stored + 1, count + 1):
         log.write([append(index, index, [f"e{index}"])])
@@ -67,8 +67,8 @@ def killed(tmp_path: Path) -> Path:
     return copied
 
 
-def whole(folder: Path, count: int = 8) -> None:
-    store = LogStore.open(folder, NAME)
+def whole(directory: Path, count: int = 8) -> None:
+    store = LogStore.open(directory, NAME)
     recovered = store.recover()
     assert contents(store) == expected(count)
     assert recovered.promised == count
@@ -76,8 +76,8 @@ def whole(folder: Path, count: int = 8) -> None:
     store.close()
 
 
-def forgot(folder: Path, last: int, promised: int = 8) -> None:
-    store = LogStore.open(folder, NAME)
+def forgot(directory: Path, last: int, promised: int = 8) -> None:
+    store = LogStore.open(directory, NAME)
     recovered = store.recover()
     assert recovered.forgot
     assert (recovered.promised, contents(store)) == (promised, expected(last))
@@ -105,8 +105,8 @@ def test_a_group_costs_one_sync_and_is_there_after_a_kill(tmp_path: Path) -> Non
     assert log.fdatasyncs == before + 1
     log.write([LogWrite(9, HardState(7, CANDIDATE), None)])
     assert log.fdatasyncs == before + 2
-    folder = copy_of(tmp_path / "data")
-    recovered = LogStore.open(folder, NAME).recover()
+    directory = copy_of(tmp_path / "data")
+    recovered = LogStore.open(directory, NAME).recover()
     assert recovered.tail == LogSlice(1, expected(8), ((1, 1),))
     assert recovered.hard_state == HardState(7, CANDIDATE)
 
@@ -148,8 +148,8 @@ def test_a_full_journal_begins_anew(tmp_path: Path) -> None:
     for index in range(1, 2 * COPY_BYTES // BLOCK + 10):
         log.write([append(index, index, [f"e{index}"])])
     assert log._store.last >= COPY_BYTES // BLOCK
-    folder = copy_of(tmp_path / "data")
-    whole(folder, log.last)
+    directory = copy_of(tmp_path / "data")
+    whole(directory, log.last)
 
 
 def test_the_wal_stays_small_although_each_write_fills_the_journal(tmp_path: Path) -> None:
@@ -168,8 +168,8 @@ def test_a_record_replaces_nothing_that_raft_db_has(tmp_path: Path) -> None:
     log.write([append(5, 5, ["big"], size=COPY_BYTES // 2)])
     log.write([append(6, 4, ["x"], term=2, size=COPY_BYTES // 2)])
     assert log._store.last == 4
-    folder = copy_of(tmp_path / "data")
-    assert contents(LogStore.open(folder, NAME)) == [*expected(3), entry("x", COPY_BYTES // 2)]
+    directory = copy_of(tmp_path / "data")
+    assert contents(LogStore.open(directory, NAME)) == [*expected(3), entry("x", COPY_BYTES // 2)]
 
 
 def test_a_disk_with_little_left_has_no_journal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -221,8 +221,8 @@ class Cuts:
     """Takes a copy of the folder wherever the power could go: at each write of journal and mark, before and after, and of what was
     written since the last sync any part may be missing. SQLite's own writes are as they are by then, or its WAL is cut."""
 
-    def __init__(self, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.directory = directory
         self.allowed: tuple[State, ...] = ()
         self.found: list[tuple[Path, tuple[State, ...]]] = []
         self._chance = random.Random(1)
@@ -254,8 +254,8 @@ class Cuts:
         self._wal = wal
 
     def _keep(self, arrived: tuple[float, ...], wal: bytes) -> None:
-        copy = self.folder.with_name(f"cut{len(self.found)}")
-        shutil.copytree(self.folder, copy)
+        copy = self.directory.with_name(f"cut{len(self.found)}")
+        shutil.copytree(self.directory, copy)
         if wal:
             (copy / "raft.db-wal").write_bytes(wal)
         for (name, place, before, after), share in zip(self._pending, arrived, strict=True):
@@ -266,7 +266,7 @@ class Cuts:
         self.found.append((copy, self.allowed))
 
     def _read(self, name: str) -> bytes:
-        path = self.folder / name
+        path = self.directory / name
         return path.read_bytes() if path.exists() else b""
 
 
@@ -324,14 +324,14 @@ def test_the_power_may_go_at_any_write(tmp_path: Path, monkeypatch: pytest.Monke
     monkeypatch.setattr(os, "fsync", lambda _: None)  # the copies need no care
     monkeypatch.setattr(os, "fdatasync", lambda _: None)
     assert len(cuts.found) > 150
-    for folder, allowed in cuts.found:
-        store = LogStore.open(folder, NAME)
+    for directory, allowed in cuts.found:
+        store = LogStore.open(directory, NAME)
         recovered = store.recover()
         hard = recovered.hard_state
-        assert State(store.base.index, tuple(contents(store)), hard.term, hard.vote) in allowed, folder
-        assert not recovered.forgot, folder
+        assert State(store.base.index, tuple(contents(store)), hard.term, hard.vote) in allowed, directory
+        assert not recovered.forgot, directory
         store.close()
-        shutil.rmtree(folder)
+        shutil.rmtree(directory)
 
 
 # --- Damage -----------------------------------------------------------------------------------------------------------
@@ -343,22 +343,22 @@ def test_no_damaged_place_of_journal_or_mark_loses_anything(killed: Path, monkey
     places = [(JOURNAL, start + number * BLOCK) for start in (0, COPY_BYTES) for number in range(6)]
     for name, place in [*places, (MARK, 0), (MARK, BLOCK)]:
         for lost in (True, False):
-            folder = killed.with_name("damaged")
-            shutil.copytree(killed, folder)
-            with (folder / name).open("r+b") as file:
+            directory = killed.with_name("damaged")
+            shutil.copytree(killed, directory)
+            with (directory / name).open("r+b") as file:
                 file.seek(place)
                 file.write(bytes(512 if name == MARK else BLOCK) if lost else b"")
             if not lost:
-                scribble(folder / name, place + 20)
-            whole(folder)
-            shutil.rmtree(folder)
+                scribble(directory / name, place + 20)
+            whole(directory)
+            shutil.rmtree(directory)
 
 
-def damage(folder: Path, *numbers: int) -> None:
+def damage(directory: Path, *numbers: int) -> None:
     """Both copies of these records."""
     for number in numbers:
         for start in (0, COPY_BYTES):
-            scribble(folder / JOURNAL, start + number * BLOCK + 30)
+            scribble(directory / JOURNAL, start + number * BLOCK + 30)
 
 
 def test_a_record_lost_twice_is_missed(killed: Path) -> None:
@@ -374,24 +374,24 @@ def test_the_first_records_lost_are_missed(killed: Path) -> None:
 
 def test_a_raft_db_that_forgot_is_not_continued(tmp_path: Path) -> None:
     log = journaled(tmp_path / "data", 8, stored=3)
-    folder = copy_of(tmp_path / "data")
+    directory = copy_of(tmp_path / "data")
     log.close()
-    assert (folder / "raft.db-wal").stat().st_size
-    (folder / "raft.db-wal").unlink()
-    forgot(folder, last=0)
+    assert (directory / "raft.db-wal").stat().st_size
+    (directory / "raft.db-wal").unlink()
+    forgot(directory, last=0)
 
 
 def test_a_raft_db_of_an_older_time_is_not_continued(tmp_path: Path) -> None:
     """It is as long as the journal expects, but holds another entry."""
-    folder = tmp_path / "data"
-    filled(folder, 3).close()
-    old = (folder / "raft.db").read_bytes()
-    store = LogStore.open(folder, NAME)
+    directory = tmp_path / "data"
+    filled(directory, 3).close()
+    old = (directory / "raft.db").read_bytes()
+    store = LogStore.open(directory, NAME)
     store.write([append(4, 3, ["x"], term=2)])
     log = JournaledLog(store)
     tend(log)
     log.write([append(5, 4, ["y", "z"], term=2)])
-    killed = copy_of(folder)
+    killed = copy_of(directory)
     log.close()
     (killed / "raft.db-wal").unlink()
     (killed / "raft.db").write_bytes(old)
@@ -439,13 +439,13 @@ def test_what_a_client_wrote_is_no_record(tmp_path: Path) -> None:
     log.close()
     log = journaled(tmp_path / "again", 1)
     log.write([append(2, 2, [record[start:].decode("latin1") for start in range(0, BLOCK, 512)])])
-    folder = copy_of(tmp_path / "again")
+    directory = copy_of(tmp_path / "again")
     log.close()
     for start in (0, COPY_BYTES):
-        scribble(folder / JOURNAL, start + BLOCK + 30)
-    mark = mark_of(folder)
-    assert len(read_journal(folder / JOURNAL, mark).found) == 1
-    assert not read_journal(folder / JOURNAL, mark).gap
+        scribble(directory / JOURNAL, start + BLOCK + 30)
+    mark = mark_of(directory)
+    assert len(read_journal(directory / JOURNAL, mark).found) == 1
+    assert not read_journal(directory / JOURNAL, mark).gap
 
 
 # --- Disks that fail --------------------------------------------------------------------------------------------------
@@ -599,9 +599,9 @@ def test_a_journal_is_named_before_its_first_record(tmp_path: Path, monkeypatch:
     monkeypatch.undo()
     assert not log._journal.takes(b"")  # type: ignore[union-attr]
     for slot in (0, BLOCK):
-        folder = copy_of(tmp_path / "data")
-        scribble(folder / MARK, slot + 20)
-        whole(folder, 4)
+        directory = copy_of(tmp_path / "data")
+        scribble(directory / MARK, slot + 20)
+        whole(directory, 4)
     found = examine(copy_of(tmp_path / "data"), True, 1 << 20)
     assert found is not None
     assert found[1].recovered.tail.last == 4

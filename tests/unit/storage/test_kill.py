@@ -55,10 +55,10 @@ def test_what_was_reported_survives_kills(tmp_path: Path) -> None:
     seed = random.randrange(1 << 32)
     print(f"seed {seed}")
     rng = random.Random(seed)
-    folder = tmp_path / "data"
+    directory = tmp_path / "data"
     terms: list[int] = []
     for number in range(8):
-        asked = [sys.executable, "-c", WRITER, str(folder), f"{seed}/{number}"]
+        asked = [sys.executable, "-c", WRITER, str(directory), f"{seed}/{number}"]
         with subprocess.Popen(asked, stdout=subprocess.PIPE, text=True) as process:
             assert process.stdout is not None
             lines = [process.stdout.readline()]
@@ -70,7 +70,7 @@ def test_what_was_reported_survives_kills(tmp_path: Path) -> None:
             process.kill()
             lines += process.stdout.read().splitlines(keepends=True)
         sure, maybe = expected(terms, [line for line in lines if line.endswith("\n")])
-        store = LogStore.open(folder, NAME)
+        store = LogStore.open(directory, NAME)
         recovered = store.recover()
         assert recovered.promised <= recovered.tail.last
         found = [data[1:].split(b"\0")[0].decode() for data in contents(store)]

@@ -21,7 +21,7 @@ class LogHistory(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
         self.scratch = Path(tempfile.mkdtemp(prefix="coordd-test-"))
-        self.folder = self.scratch / "data"
+        self.directory = self.scratch / "data"
         self.entries: list[tuple[int, bytes]] = []
         self.base = 0
         self.term = 0
@@ -33,7 +33,7 @@ class LogHistory(RuleBasedStateMachine):
         self.open()
 
     def open(self) -> Recovered:
-        self.log = self.store = LogStore.open(self.folder, NAME, wal_limit=50_000)
+        self.log = self.store = LogStore.open(self.directory, NAME, wal_limit=50_000)
         return self.store.recover()
 
     def cut(self, base: Base) -> Base:
@@ -100,10 +100,10 @@ class LogHistory(RuleBasedStateMachine):
     @rule(kill=st.booleans())
     def reopen(self, kill: bool) -> None:
         if kill:
-            killed = copy_of(self.folder)
+            killed = copy_of(self.directory)
             self.log.close()
-            shutil.rmtree(self.folder)
-            killed.rename(self.folder)
+            shutil.rmtree(self.directory)
+            killed.rename(self.directory)
         else:
             self.log.close()
         recovered = self.open()
@@ -135,7 +135,7 @@ class JournaledHistory(LogHistory):
     log: JournaledLog  # type: ignore[assignment]
 
     def open(self) -> Recovered:
-        self.store = LogStore.open(self.folder, NAME, wal_limit=50_000)
+        self.store = LogStore.open(self.directory, NAME, wal_limit=50_000)
         self.log = JournaledLog(self.store, full_bytes=30_000)
         return self.store.recover()
 

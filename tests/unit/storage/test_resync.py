@@ -20,14 +20,14 @@ from tests.unit.storage.support import CANDIDATE, NAME, append, crash_at, filled
 @pytest.fixture
 def damaged(tmp_path: Path) -> Path:
     """The folder of a server that voted in term 3 and was killed with 9 entries, of which one is damaged since."""
-    folder = tmp_path / "data"
-    store = filled(folder, 9)
+    directory = tmp_path / "data"
+    store = filled(directory, 9)
     store.write([LogWrite(10, HardState(3, CANDIDATE), None)])
     store.close()
-    with closing(sqlite3.connect(folder / "raft.db")) as connection, connection:
+    with closing(sqlite3.connect(directory / "raft.db")) as connection, connection:
         connection.execute("UPDATE entries SET data = x'0178' WHERE idx = 5")
-    (folder / "state-7-0123456789abcdef0123456789abcdef.db").write_bytes(b"state")
-    return folder
+    (directory / "state-7-0123456789abcdef0123456789abcdef.db").write_bytes(b"state")
+    return directory
 
 
 def test_it_begins_anew_and_keeps_its_word(damaged: Path) -> None:

@@ -87,7 +87,7 @@ def test_a_large_wal_from_before_is_no_reason_to_end_a_build(
 def test_a_build_of_a_missing_file_leaves_nothing(store: SnapshotStore) -> None:
     with pytest.raises(StorageError):
         store.build("state-1-none.db")
-    assert list(store.folder.iterdir()) == []
+    assert list(store.directory.iterdir()) == []
 
 
 def test_a_copy_that_cant_be_synced_is_a_failed_disk(
@@ -187,7 +187,7 @@ def test_a_snapshot_arrives_whole_under_a_new_name(
     assert name.startswith("state-7-")
     assert other.path(name).read_bytes() == store.path(built.name).read_bytes()
     assert other.path(name).stat().st_mode & 0o777 == 0o600
-    assert [path.name for path in other.folder.iterdir()] == [name]
+    assert [path.name for path in other.directory.iterdir()] == [name]
     assert send(store, built, other) != name
 
 
@@ -206,7 +206,7 @@ def test_a_transfer_goes_on_after_a_restart(
     with pytest.raises(InvariantError):
         first.finish()
     first.close()
-    again = SnapshotStore(other.folder).receive(meta(built))
+    again = SnapshotStore(other.directory).receive(meta(built))
     assert again.offset == 1000
     assert again.write(1000, content[1000:])
     assert again.finish() is not None
@@ -219,7 +219,7 @@ def test_a_part_longer_than_the_snapshot_is_begun_again(store: SnapshotStore) ->
     assert incoming.write(0, b"01234")
     assert store.path("incoming-aa.part").read_bytes() == b"01234"
     incoming.discard()
-    assert list(store.folder.iterdir()) == []
+    assert list(store.directory.iterdir()) == []
 
 
 def test_only_what_is_missing_of_a_snapshot_needs_room(store: SnapshotStore, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -228,7 +228,7 @@ def test_only_what_is_missing_of_a_snapshot_needs_room(store: SnapshotStore, mon
     store.receive(meta(SnapshotFile("x", 100, "aa"))).close()
     with pytest.raises(DiskFullError, match="free 1 bytes"):
         store.receive(meta(SnapshotFile("x", 101, "aa")))
-    assert list(store.folder.iterdir()) == []
+    assert list(store.directory.iterdir()) == []
 
 
 def test_a_snapshot_that_differs_is_deleted(
@@ -239,7 +239,7 @@ def test_a_snapshot_that_differs_is_deleted(
     (tmp_path / "other").mkdir()
     other = SnapshotStore(tmp_path / "other")
     assert send(store, built, other) is None
-    assert list(other.folder.iterdir()) == []
+    assert list(other.directory.iterdir()) == []
 
 
 def test_only_one_snapshot_arrives_at_a_time(store: SnapshotStore) -> None:
@@ -247,7 +247,7 @@ def test_only_one_snapshot_arrives_at_a_time(store: SnapshotStore) -> None:
     two = SnapshotFile("y", 10, "bb")
     store.receive(meta(one)).close()
     store.receive(meta(two)).close()
-    assert [path.name for path in store.folder.iterdir()] == ["incoming-bb.part"]
+    assert [path.name for path in store.directory.iterdir()] == ["incoming-bb.part"]
 
 
 def test_files_that_nobody_names_are_removed(store: SnapshotStore) -> None:
@@ -265,9 +265,9 @@ def test_files_that_nobody_names_are_removed(store: SnapshotStore) -> None:
     for name in [kept, f"{kept}-wal", f"{kept}-shm", old, f"{old}-wal", snapshot, *others]:
         store.path(name).touch()
     assert store.remove_all_but([kept]) == sorted([old, f"{old}-wal", snapshot])
-    assert {path.name for path in store.folder.iterdir()} == {kept, f"{kept}-wal", f"{kept}-shm", *others}
+    assert {path.name for path in store.directory.iterdir()} == {kept, f"{kept}-wal", f"{kept}-shm", *others}
     store.remove(kept)
-    assert {path.name for path in store.folder.iterdir()} == set(others)
+    assert {path.name for path in store.directory.iterdir()} == set(others)
 
 
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs a device that is always full")
@@ -382,4 +382,4 @@ def test_a_copy_needs_room_for_what_is_still_in_the_wal(
     monkeypatch.setattr(SnapshotStore, "room", lambda store: 500_000)
     with pytest.raises(DiskFullError, match="no space left"):
         store.build(live[0])
-    assert not list(store.folder.glob("snapshot-*"))
+    assert not list(store.directory.glob("snapshot-*"))

@@ -23,7 +23,7 @@ def test_an_old_sqlite_is_refused_before_anything_is_made(tmp_path: Path, monkey
 def test_only_a_small_log_is_copied_in_memory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, most: int, kind: str
 ) -> None:
-    monkeypatch.setattr(vacuum, "_MOST_IN_MEMORY", most)
+    monkeypatch.setattr(vacuum, "_MAX_IN_MEMORY", most)
     store = filled(tmp_path / "data", 20)
     told: list[str] = []
     store._connection.set_trace_callback(told.append)
@@ -45,7 +45,7 @@ def test_a_file_for_the_copy_needs_room_too(tmp_path: Path, monkeypatch: pytest.
 
     monkeypatch.setattr("os.statvfs", lambda path: Disk)
     assert vacuum.is_due(connection, tmp_path)
-    monkeypatch.setattr(vacuum, "_MOST_IN_MEMORY", 100)
+    monkeypatch.setattr(vacuum, "_MAX_IN_MEMORY", 100)
     assert not vacuum.is_due(connection, tmp_path)
     connection.close()
 

@@ -177,7 +177,7 @@ def test_the_prefix_is_deleted_in_the_background(driver: Driver) -> None:
     driver.until(lambda seen: any(isinstance(done, LogCompacted) for done in seen))
     wait_for(lambda: not driver.store.upkeep_due)
     assert driver.close()
-    again = LogStore.open(driver.store._folder, NAME)
+    again = LogStore.open(driver.store._directory, NAME)
     assert again.recover().tail.first == 1901
     assert not again.upkeep_due
 
@@ -207,7 +207,7 @@ def test_a_full_disk_holds_writes_up_and_nothing_else(driver: Driver) -> None:
 
 
 def reopened(driver: Driver) -> LogStore:
-    store = LogStore.open(driver.store._folder, NAME)
+    store = LogStore.open(driver.store._directory, NAME)
     store.recover()
     return store
 

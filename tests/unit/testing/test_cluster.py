@@ -104,7 +104,7 @@ def answers(client: Client, server: Server) -> bool:
 def test_one_that_is_cut_off_is_heard_again_when_mended() -> None:
     with Cluster() as cluster, cluster.client(timeout=60) as client:
         client.kv_put("a", "1")
-        cluster.servers[0].cut()
+        cluster.servers[0].partition()
         client.timeout = 1
         with pytest.raises((TimedOutError, NoLeaderError)):
             client.kv_get("a")

@@ -13,7 +13,7 @@ from tests.unit.testing.programs import patient
 
 DOCS = Path(__file__).parents[3] / "docs"
 PROGRAM = re.compile(r"```python\n(.*?)```", re.S)
-ELSEWHERE = ("SECRET", "pytest_plugins", "sys.argv", "Shards(", "Service(")
+REMOTE = ("SECRET", "pytest_plugins", "sys.argv", "Shards(", "Service(")
 """A piece with one of these is not a program, or needs others beside it: see test_recipes.py and test_ephemeral.py."""
 FOLLOWS = "client.changes("
 """It goes on until somebody ends it, and needs something to tell."""
@@ -28,7 +28,7 @@ def programs() -> list[object]:
     return [
         pytest.param(code, id=f"{page}-{number}")
         for page, number, code in found
-        if not any(word in code for word in ELSEWHERE)
+        if not any(word in code for word in REMOTE)
     ]
 
 

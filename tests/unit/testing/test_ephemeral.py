@@ -29,7 +29,7 @@ with Client.from_environment(timeout=60) as client, {kept}:
 
 @pytest.fixture
 def agent(coordd_server: Cluster) -> Iterator[AgentProcess]:
-    before = len([*coordd_server.folder.glob("agent-*")])  # tests share the server, and its folder
+    before = len([*coordd_server.directory.glob("agent-*")])  # tests share the server, and its folder
     agent = AgentProcess(coordd_server, f"kept{before}")
     agent.start()
     yield agent

@@ -78,8 +78,8 @@ def test_several_locks_are_taken_together_or_not_at_all(client: Client, run: Run
             ("a", "moving"),
             ("b", "moving"),
         ]
-    with client.locks([f"{number:0128}" for number in range(32)], ttl=TTL) as most:
-        assert len(most.tokens) == 32
+    with client.locks([f"{number:0128}" for number in range(32)], ttl=TTL) as maximum:
+        assert len(maximum.tokens) == 32
     assert run("lock", "a", "--also", "b", "--", "sh", "-c", "echo $COORD_LOCK_NAME") == (0, "a\n")
 
 
@@ -98,15 +98,15 @@ def test_only_locks_of_one_client_share_a_session(client: Client, coordd_server:
         coordd_server.client() as other,
         pytest.raises(InvalidError, match="another client"),
     ):
-        other.lock("y", beside=held)
+        other.lock("y", same_session_as=held)
 
 
 def test_a_lock_is_held_when_the_one_beside_it_is_given_back(client: Client) -> None:
     first = client.lock("x", ttl=TTL)
     with pytest.raises(LockLostError):
-        client.lock("y", beside=first)
+        client.lock("y", same_session_as=first)
     first.acquire()
-    with client.lock("y", beside=first, ttl=TTL, shared=True) as second:
+    with client.lock("y", same_session_as=first, ttl=TTL, shared=True) as second:
         first.release()
         with client.lock("x", wait=0, ttl=TTL), pytest.raises(ConflictError):
             client.lock("y", wait=0).acquire()
@@ -121,18 +121,18 @@ def test_a_lock_is_held_when_the_one_beside_it_is_given_back(client: Client) -> 
 def test_a_session_has_each_lock_once(client: Client) -> None:
     """The end of the inner block would free the lock of the outer one, which would not hear of it."""
     with client.lock("x", ttl=TTL) as held:
-        for again in (client.lock("x", beside=held), client.lock("x", beside=held, shared=True)):
+        for again in (client.lock("x", same_session_as=held), client.lock("x", same_session_as=held, shared=True)):
             with pytest.raises(InvalidError, match="taken in this session already"):
                 again.acquire()
             again.release()
-        with client.lock("y", beside=held, ttl=TTL), pytest.raises(InvalidError):
-            client.lock("y", beside=held, wait=0).acquire()
-        with client.lock("y", beside=held, ttl=TTL):
+        with client.lock("y", same_session_as=held, ttl=TTL), pytest.raises(InvalidError):
+            client.lock("y", same_session_as=held, wait=0).acquire()
+        with client.lock("y", same_session_as=held, ttl=TTL):
             client.kv_put("k", "v", fence=held.fence)
 
 
 def test_places_that_are_shared_with_consul_have_no_fence(client: Client) -> None:
-    with client.lock("pool", places=2, ttl=TTL) as lock:
+    with client.lock("pool", limit=2, ttl=TTL) as lock:
         with pytest.raises(InvalidError, match="fenced"):
             _ = lock.fence
         lock.check()
@@ -162,14 +162,14 @@ def test_a_fence_that_is_refused_in_a_transaction_is_a_loss_at_once(client: Clie
 
 def test_a_wait_that_would_close_a_circle_is_refused(client: Client, run: Run) -> None:
     with client.lock("x", ttl=TTL) as x, client.lock("y", ttl=TTL) as y, ThreadPoolExecutor() as threads:
-        crossing = threads.submit(client.lock("x", beside=y, wait=300).acquire)
+        crossing = threads.submit(client.lock("x", same_session_as=y, wait=300).acquire)
         wait_for("one waiting", lambda: run("lock", "graph")[1].count("process") == 2, 60)
-        with pytest.raises(ConflictError), client.lock("y", beside=x, refuse_circle=True):
+        with pytest.raises(ConflictError), client.lock("y", same_session_as=x, detect_deadlock=True):
             pass
         x.check()
         with pytest.raises(TimedOutError):
-            client.lock("y", beside=x, wait=0.3).acquire()
-        closing = threads.submit(client.lock("y", beside=x, wait=300).acquire)
+            client.lock("y", same_session_as=x, wait=0.3).acquire()
+        closing = threads.submit(client.lock("y", same_session_as=x, wait=300).acquire)
         wait_for("a circle", lambda: "they wait for each other" in run("lock", "graph")[1], 60)
         x.release()
         crossing.result()
@@ -215,7 +215,7 @@ def test_who_has_places_shared_with_consul_is_not_denied(client: Client, run: Ru
     where = "`coordctl kv get pool/.lock` shows the sessions that have a place"
     with client.lock("pool", ttl=TTL):
         pass
-    with client.lock("pool", places=2, ttl=TTL):
+    with client.lock("pool", limit=2, ttl=TTL):
         for command in (["info", "pool"], ["release", "pool", "--reason", "repair"]):
             status, said = run("lock", *command)
             assert (status, where in said) == (1, True), said
@@ -292,12 +292,12 @@ def test_a_leader_among_etcds_clients_is_not_nobody(client: Client, lease: str, 
 
 def test_places_that_are_shared_with_consul_exclude_etcds_clients(client: Client, lease: str) -> None:
     """These wait for older keys alone, and have the lock when there are none."""
-    with client.lock("pool", places=3, ttl=TTL) as first:
+    with client.lock("pool", limit=3, ttl=TTL) as first:
         assert client.kv_put("pool/5", "", acquire=lease).ok
-        with client.lock("pool", places=3, wait=0, ttl=TTL):
+        with client.lock("pool", limit=3, wait=0, ttl=TTL):
             first.check()
     with pytest.raises(ConflictError, match="for one"):
-        client.lock("pool", places=3, ttl=TTL).acquire()
+        client.lock("pool", limit=3, ttl=TTL).acquire()
     assert client.kv_keys("pool/") == ("pool/5",)
 
 

@@ -23,12 +23,12 @@ Start = Callable[..., "Host"]
 class Host:
     """One process that runs a program of the page. Work that would take a second lasts until `end_work`."""
 
-    def __init__(self, heading: str, folder: Path, environment: dict[str, str], *arguments: str) -> None:
+    def __init__(self, heading: str, directory: Path, environment: dict[str, str], *arguments: str) -> None:
         section = PAGE.read_text(encoding="utf-8").partition(f"\n## {heading}")[2].partition("\n## ")[0]
         found = re.search(r"```python\n(.*?)```", section, re.S)
         assert found, heading
         program = patient(found[1], ttl=12).replace("time.sleep(1)", "input()")
-        self._output = folder / f"output-{time.monotonic_ns()}"
+        self._output = directory / f"output-{time.monotonic_ns()}"
         with self._output.open("wb") as file:
             command = [sys.executable, "-u", "-c", program, *arguments]
             self.process = subprocess.Popen(

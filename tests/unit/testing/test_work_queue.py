@@ -35,12 +35,12 @@ def test_a_queue_sees_its_own_jobs_alone(client: Client) -> None:
 
 
 def test_a_job_that_fails_is_tried_again_after_a_pause(client: Client) -> None:
-    queue = WorkQueue(client, "mails", ttl=TTL, pause=300)
+    queue = WorkQueue(client, "mails", ttl=TTL, backoff=300)
     queue.put("to Ann")
     assert fail(queue) == 0
     with pytest.raises(NoJobError):
         queue.take(wait=0)
-    queue = WorkQueue(client, "mails", ttl=TTL, pause=0.01)
+    queue = WorkQueue(client, "mails", ttl=TTL, backoff=0.01)
     queue.put("to Bob")
     assert [fail(queue) for _ in range(4)] == [0, 1, 2, 3]
     with queue.take(wait=60) as job:
@@ -49,7 +49,7 @@ def test_a_job_that_fails_is_tried_again_after_a_pause(client: Client) -> None:
 
 
 def test_a_job_that_never_works_is_put_aside(client: Client) -> None:
-    queue = WorkQueue(client, "mails", ttl=TTL, tries=3, pause=AT_ONCE)
+    queue = WorkQueue(client, "mails", ttl=TTL, tries=3, backoff=AT_ONCE)
     queue.put("to nobody")
     assert [fail(queue) for _ in range(3)] == [0, 1, 2]
     with pytest.raises(NoJobError):
@@ -63,7 +63,7 @@ def test_a_job_that_never_works_is_put_aside(client: Client) -> None:
 
 
 def test_a_job_whose_worker_is_stopped_is_free_at_once(client: Client) -> None:
-    queue = WorkQueue(client, "mails", ttl=TTL, pause=300)
+    queue = WorkQueue(client, "mails", ttl=TTL, backoff=300)
     queue.put("to Ann")
     with pytest.raises(KeyboardInterrupt), queue.take(wait=60):
         raise KeyboardInterrupt
@@ -72,7 +72,7 @@ def test_a_job_whose_worker_is_stopped_is_free_at_once(client: Client) -> None:
 
 
 def test_jobs_of_a_queue_with_the_longest_name_are_tried_for_ever(client: Client) -> None:
-    queue = WorkQueue(client, "q" * 98, ttl=TTL, tries=1, pause=AT_ONCE)
+    queue = WorkQueue(client, "q" * 98, ttl=TTL, tries=1, backoff=AT_ONCE)
     queue.put("x")
     assert [fail(queue) for _ in range(2)] == [0, 1]
 

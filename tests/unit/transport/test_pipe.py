@@ -29,7 +29,7 @@ def test_messages_of_any_length_arrive_whole_and_in_order() -> None:
 
 
 def test_what_a_slow_reader_leaves_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pipe, "MOST_UNSENT_BYTES", 1_000_000)
+    monkeypatch.setattr(pipe, "MAX_UNSENT_BYTES", 1_000_000)
     one, other = pair()
     sent = 0
     while one.send(bytes(100_000)):

@@ -22,7 +22,7 @@ from coordd_agent.consul.endpoint import Access, Answer, Endpoint, Json, Paramet
 from coordd_agent.consul.errors import HttpError
 
 _NEVER = "0001-01-01T00:00:00Z"
-_MOST_CHECKS = 64
+_MAX_CHECKS = 64
 _INTENTION, _TREE = "intention", "write-prefix"
 
 
@@ -72,8 +72,8 @@ def _replication(request: Request) -> Answer:
 async def _authorize(request: Request) -> Answer:
     """Return for each action in the body whether the caller's token allows it."""
     asked = request.decoded(list[_Asked], "Bad request: Failed to decode request body")
-    if len(asked) > _MOST_CHECKS:
-        raise HttpError(400, f"Bad request: Refusing to process more than {_MOST_CHECKS} authorizations at once")
+    if len(asked) > _MAX_CHECKS:
+        raise HttpError(400, f"Bad request: Refusing to process more than {_MAX_CHECKS} authorizations at once")
     authorizer = await request.cluster.authorizer()
     answers = []
     for one in asked:

@@ -69,7 +69,7 @@ async def expanded(request: Request, token: TokenInfo) -> dict[str, Json]:
     grants = token.details.grants
     if token.management:
         grants = msgspec.structs.replace(grants, policies=(GLOBAL_MANAGEMENT, *grants.policies))
-    roles, granted, found = await _rights_of(request, grants, token.details.roles)
+    roles, granted, found = await _permissions_of(request, grants, token.details.roles)
     policies = {one.id: policy_document(one) for one in found}
     policies |= {one.id: one for each in granted for one in _of_identities(each)}
     explained = await request.cluster.find(ExplainTokens(token.accessor), ExplainedTokens)
@@ -86,13 +86,13 @@ async def expanded(request: Request, token: TokenInfo) -> dict[str, Json]:
 
 async def may_write_acl(request: Request, grants: Grants, roles: Sequence[str]) -> bool:
     """Return whether these grants and roles (ids) allow to write ACLs, and so to see all secrets."""
-    _, granted, policies = await _rights_of(request, grants, roles)
+    _, granted, policies = await _permissions_of(request, grants, roles)
     rules = [text for one in granted for _, text in identity_rules(one)]
     rules += [one.rules for one in policies if one.here]
     return Authorizer([parse_rules(text) for text in rules]).allows("acl", "", "write")
 
 
-async def _rights_of(
+async def _permissions_of(
     request: Request, grants: Grants, roles: Sequence[str]
 ) -> tuple[list[RoleInfo], list[Grants], list[PolicyInfo]]:
     """Return the roles with these ids, the given grants with those of the roles, and their

@@ -186,7 +186,7 @@ async def _create(request: Request) -> Answer[AclToken]:
         raise HttpError(400, "AuthMethod field is disallowed outside of Login")
     expires = _expiry(given)
     _refuse_datacenters(given)
-    grants, roles = await _rights(request, given)
+    grants, roles = await _permissions(request, given)
     command = AclSetToken(
         accessor, hash_of(secret), given.description, grants=grants, roles=roles, local=given.local, expires=expires
     )
@@ -236,7 +236,7 @@ async def _change(request: Request) -> Answer[AclToken]:
         raise HttpError(400, "Changing a tokens SecretID is not permitted")
     _refuse_changes(given, old, request.arguments["accessor"])
     _refuse_datacenters(given)
-    grants, roles = await _rights(request, given)
+    grants, roles = await _permissions(request, given)
     key = ""
     # The anonymous token's secret is known to everybody: the key would lie open in the state.
     if vault.key and secret not in (HIDDEN, ANONYMOUS) and await may_write_acl(request, grants, roles):
@@ -318,7 +318,7 @@ async def _need(request: Request, accessor: str) -> TokenInfo:
     return found
 
 
-async def _rights(request: Request, given: GivenToken) -> tuple[Grants, tuple[str, ...]]:
+async def _permissions(request: Request, given: GivenToken) -> tuple[Grants, tuple[str, ...]]:
     """Raises: HttpError. As in Consul, wrong links are reported before wrong identities."""
     policies = await policy_names(request, given.policies)
     roles = await _role_ids(request, given.roles)

@@ -19,7 +19,7 @@ from coordd_agent.consul.errors import HttpError
 from coordd_agent.consul.parameters import read_options
 from coordd_agent.consul.schemas import Event
 from coordd_agent.httpserver.paths import shown
-from coordd_agent.httpserver.reply import INDEX, about_rights
+from coordd_agent.httpserver.reply import INDEX, about_permissions
 
 MAX_BYTES = 512
 """Longest name and payload together. The cluster refuses more."""
@@ -77,7 +77,7 @@ async def _list(request: Request) -> Answer[list[Event]]:
         seen = found.index
         found = await request.cluster.read_behind(query, seen)
         events = await asyncio.to_thread(listed, found)
-    headers = {INDEX: str(_index(events)), **about_rights(found.filtered, request.token)}
+    headers = {INDEX: str(_index(events)), **about_permissions(found.filtered, request.token)}
     return Answer([_event(one.event, one.index) for one in events], headers=headers)
 
 

@@ -11,7 +11,7 @@ the servers: `coordd/state/events/timeline.py`.
 import time
 
 from coordd.messages.durations import moment, parse_duration
-from coordd.messages.timeline import MOST_ROWS, ListTimeline, Timeline
+from coordd.messages.timeline import MAX_ROWS, ListTimeline, Timeline
 from coordd_agent.consul.endpoint import Endpoint, Json, Parameter, Read, Request
 from coordd_agent.consul.errors import HttpError
 from coordd_agent.consul.keys.kv import number
@@ -20,7 +20,7 @@ _ROWS = 100
 
 
 def _list(request: Request) -> Read:
-    limit = max(1, min(number(request.first("limit")), MOST_ROWS)) if request.has("limit") else _ROWS
+    limit = max(1, min(number(request.first("limit")), MAX_ROWS)) if request.has("limit") else _ROWS
     lock, key = (request.first(name) if request.has(name) else None for name in ("lock", "key"))
     since = 0
     if request.first("last"):
@@ -67,7 +67,7 @@ ENDPOINTS = (
             Parameter("key", "Only changes of keys that begin so, if the cluster keeps a history of keys"),
             Parameter("last", "Only what has happened within this time", "duration"),
             Parameter("after", "The `Next` of the page before"),
-            Parameter("limit", f"At most so many rows; {_ROWS} if left out, and {MOST_ROWS} at most", "integer"),
+            Parameter("limit", f"At most so many rows; {_ROWS} if left out, and {MAX_ROWS} at most", "integer"),
         ),
     ),
 )

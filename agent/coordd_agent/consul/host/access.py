@@ -34,16 +34,16 @@ def definition(request: Request, shape: type[T]) -> T:
     return given
 
 
-async def change_if_allowed(request: Request, demand: Callable[..., None], change: Change) -> None:
-    """Change this host's registrations. `demand` is a function of `local_rights`. Raises:
+async def change_if_allowed(request: Request, require: Callable[..., None], change: Change) -> None:
+    """Change this host's registrations. `require` is a function of `local_rights`. Raises:
     RequestError."""
     local, node = request.agent.local, request.agent.node
-    judge = partial(demand, await request.cluster.authorizer(), node=node)
+    judge = partial(require, await request.cluster.authorizer(), node=node)
     judge(local.registered)
     await local.change(judged(judge, change))
 
 
-def demand_takes(request: Request, checks: Iterable[CheckSpec]) -> None:
+def require_takes(request: Request, checks: Iterable[CheckSpec]) -> None:
     """Raises: HttpError if a check runs a program and the agent takes no such checks over HTTP."""
     if any(check.script for check in checks) and not request.agent.local.runner.scripts_by_request:
         raise HttpError(500, _NO_SCRIPTS)
@@ -54,7 +54,7 @@ async def while_allowed(request: Request, pieces: AsyncGenerator[bytes]) -> Asyn
     async with contextlib.aclosing(pieces):
         async for piece in pieces:
             try:
-                READ.demand(await request.cluster.authorizer(), request)
+                READ.require(await request.cluster.authorizer(), request)
             except CoorddError:
                 return
             yield piece

@@ -15,7 +15,7 @@ from coordd.services.server_instances import CONSUL_VERSION, PROTOCOL
 from coordd.settings.config import split_address, split_host_port
 from coordd.types import server_name
 from coordd.version import version
-from coordd_agent.access.local_permissions import demand_change, may_see_node
+from coordd_agent.access.local_permissions import may_see_node, require_change
 from coordd_agent.access.tokens import Use
 from coordd_agent.consul.endpoint import Access, Answer, Endpoint, Json, Parameter, Request
 from coordd_agent.consul.errors import HttpError
@@ -23,11 +23,11 @@ from coordd_agent.consul.host.access import FILTERED, READ, change_if_allowed, w
 from coordd_agent.consul.host.checks import ENDPOINTS as OF_CHECKS
 from coordd_agent.consul.host.services import ENABLE, REASON, flag
 from coordd_agent.consul.host.services import ENDPOINTS as OF_SERVICES
-from coordd_agent.consul.locks.session import LEAST_TTL_NS
+from coordd_agent.consul.locks.session import MIN_TTL_NS
 from coordd_agent.consul.schemas import Member
 from coordd_agent.consul.services.coordinate import coord
 from coordd_agent.host import describe_host
-from coordd_agent.httpserver.reply import about_rights
+from coordd_agent.httpserver.reply import about_permissions
 from coordd_agent.log_monitor import LEVELS, watch_log
 from coordd_agent.services.registrations import set_maintenance
 
@@ -79,7 +79,7 @@ async def _self(request: Request) -> Answer:
         "Revision": f"coordd-{VERSION}",
         "Version": CONSUL_VERSION,
         "BuildDate": BUILD_DATE,
-        "SessionTTLMin": LEAST_TTL_NS,
+        "SessionTTLMin": MIN_TTL_NS,
     }
     stats = {
         "agent": {
@@ -98,7 +98,7 @@ async def _self(request: Request) -> Answer:
     return Answer(
         {
             "Config": config,
-            "DebugConfig": _settings(str(agent.figures().get("dns_address", ""))),
+            "DebugConfig": _settings(str(agent.metrics().get("dns_address", ""))),
             "Coord": coord(agent.coordinate),
             "Member": _member(request, agent.node, agent.address, _ALIVE, server),
             "Stats": stats,
@@ -111,7 +111,7 @@ async def _self(request: Request) -> Answer:
 def _settings(dns_address: str) -> dict[str, Json]:
     """Return the settings that Nomad and `consul debug` need. A port of -1 is off."""
     return {
-        "SessionTTLMin": f"{LEAST_TTL_NS // 10**9}s",
+        "SessionTTLMin": f"{MIN_TTL_NS // 10**9}s",
         "ConnectEnabled": False,
         "EnableDebug": False,
         "GRPCPort": -1,
@@ -191,7 +191,7 @@ async def _members(request: Request) -> Answer[list[Member]]:
             members.append(_member(request, shown, split_host_port(server.raft_address)[0], _ALIVE, server))
         else:
             hidden = True
-    return Answer(members, filter="member", headers=about_rights(hidden, request.token))
+    return Answer(members, filter="member", headers=about_permissions(hidden, request.token))
 
 
 async def _join(request: Request) -> Answer:
@@ -224,7 +224,7 @@ async def _force_leave(request: Request) -> Answer:
 
 async def _maintenance(request: Request) -> Answer:
     reason = (request.first("reason") or NODE_REASON) if flag(request, "enable") else None
-    await change_if_allowed(request, demand_change, partial(set_maintenance, service_id="", reason=reason))
+    await change_if_allowed(request, require_change, partial(set_maintenance, service_id="", reason=reason))
     return Answer()
 
 

@@ -9,12 +9,12 @@ from coordd.errors import InvalidError, NotFoundError
 from coordd.messages.command import CheckStatus
 from coordd.messages.definition import in_maintenance
 from coordd_agent.access.local_permissions import (
-    demand_change,
-    demand_check,
-    demand_check_ids,
     judged,
     may_see_check,
     owner_of,
+    require_change,
+    require_check,
+    require_check_ids,
 )
 from coordd_agent.consul.endpoint import Answer, Endpoint, Parameter, Request
 from coordd_agent.consul.errors import HttpError
@@ -23,11 +23,11 @@ from coordd_agent.consul.host.access import (
     FILTERED,
     change_if_allowed,
     definition,
-    demand_takes,
+    require_takes,
 )
 from coordd_agent.consul.schemas import Check
 from coordd_agent.consul.services import documents
-from coordd_agent.httpserver.reply import about_rights
+from coordd_agent.httpserver.reply import about_permissions
 from coordd_agent.services.consul_checks import STATUSES, ConsulCheck, to_check
 from coordd_agent.services.registrations import (
     LocalCheck,
@@ -49,7 +49,7 @@ async def _list(request: Request) -> Answer[dict[str, Check]]:
     authorizer = await request.cluster.authorizer()
     checks = request.agent.local.checks()
     found = {one.check.id: documents.check(one) for one in checks if may_see_check(authorizer, one)}
-    return Answer(found, filter="check", headers=about_rights(len(found) < len(checks), request.token))
+    return Answer(found, filter="check", headers=about_permissions(len(found) < len(checks), request.token))
 
 
 async def _register(request: Request) -> Answer:
@@ -63,11 +63,11 @@ async def _register(request: Request) -> Answer:
     absent = NotFoundError(f'ServiceID "{service_id}" does not exist') if service_id else None
 
     def judge(known: Registrations) -> None:
-        demand_change(authorizer, known, node, service_id, absent)
-        demand_check_ids(authorizer, known, node, (spec.id,))
+        require_change(authorizer, known, node, service_id, absent)
+        require_check_ids(authorizer, known, node, (spec.id,))
 
     judge(local.registered)
-    demand_takes(request, (spec,))
+    require_takes(request, (spec,))
 
     def change(known: Registrations) -> Registrations:
         """Add the check in place of one with its id, unless that belongs to another instance of the
@@ -85,12 +85,12 @@ async def _deregister(request: Request) -> Answer:
     """Remove a check. Maintenance is shown as a check too, and ends when that is removed."""
     service_id = in_maintenance(request.arguments["id"])
     if service_id is not None and service_id in request.agent.local.registered.maintenance:
-        demand = partial(demand_change, service_id=service_id, absent=_unknown(request))
-        await change_if_allowed(request, demand, partial(set_maintenance, service_id=service_id, reason=None))
+        require = partial(require_change, service_id=service_id, absent=_unknown(request))
+        await change_if_allowed(request, require, partial(set_maintenance, service_id=service_id, reason=None))
         return Answer()
     check_id = next(iter(_meant(request, await request.cluster.authorizer())))
-    demand = partial(demand_check, check_id=check_id, absent=_unknown(request))
-    await change_if_allowed(request, demand, partial(remove_check, check_id=check_id))
+    require = partial(require_check, check_id=check_id, absent=_unknown(request))
+    await change_if_allowed(request, require, partial(remove_check, check_id=check_id))
     return Answer()
 
 
@@ -136,7 +136,7 @@ async def _take(request: Request, status: CheckStatus, output: str) -> Answer:
     meant = _meant(request, authorizer)
     waits = []
     for key in [key for key, one in meant.items() if one.spec.ttl_ms] or meant:
-        demand_check(authorizer, local.registered, request.agent.node, key, _unknown(request))
+        require_check(authorizer, local.registered, request.agent.node, key, _unknown(request))
         if not meant[key].spec.ttl_ms:
             raise HttpError(500, f'CheckID "{request.arguments["id"]}" does not have associated TTL')
         waits.append(local.report(key, status, output))

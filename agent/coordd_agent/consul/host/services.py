@@ -14,14 +14,14 @@ from coordd.errors import InvalidError, NotFoundError
 from coordd.messages.command import ServiceDefinition
 from coordd.messages.definition import worst_of
 from coordd.messages.results import status_of
-from coordd_agent.access.local_permissions import demand_change, demand_registration, judged, may_see_service
+from coordd_agent.access.local_permissions import judged, may_see_service, require_change, require_registration
 from coordd_agent.consul.endpoint import Access, Answer, Endpoint, Json, Parameter, Request
 from coordd_agent.consul.errors import HttpError
-from coordd_agent.consul.host.access import BY_SERVICE, FILTERED, change_if_allowed, definition, demand_takes
+from coordd_agent.consul.host.access import BY_SERVICE, FILTERED, change_if_allowed, definition, require_takes
 from coordd_agent.consul.parameters import waiting
 from coordd_agent.consul.schemas import AgentService
 from coordd_agent.consul.services import documents
-from coordd_agent.httpserver.reply import about_rights
+from coordd_agent.httpserver.reply import about_permissions
 from coordd_agent.services.consul_definitions import ConsulService, tagged_address_fault, to_service
 from coordd_agent.services.consul_fields import document
 from coordd_agent.services.consul_json import JsonError, parse_bool
@@ -65,12 +65,12 @@ async def _register(request: Request) -> Answer:
     chosen = {one.check_id for one in (given.check, *given.checks) if one is not None}
 
     def judge(known: Registrations) -> None:
-        demand_registration(authorizer, known, request.agent.node, service, chosen)
+        require_registration(authorizer, known, request.agent.node, service, chosen)
 
     judge(local.registered)
     if fault := tagged_address_fault(service):
         raise HttpError(500, fault)
-    demand_takes(request, wanted.checks)
+    require_takes(request, wanted.checks)
     replace = request.first("replace-existing-checks", "false") in ("", "true")
 
     def change(known: Registrations) -> Registrations:
@@ -88,8 +88,8 @@ async def _deregister(request: Request) -> Answer:
     text = f'Unknown service ID "{service_id}". Ensure that the service ID is passed, not the service name.'
     if not service_id:
         raise HttpError(404, text)
-    demand = partial(demand_change, service_id=service_id, absent=NotFoundError(text))
-    await change_if_allowed(request, demand, partial(remove_service, service_id=service_id))
+    require = partial(require_change, service_id=service_id, absent=NotFoundError(text))
+    await change_if_allowed(request, require, partial(remove_service, service_id=service_id))
     return Answer()
 
 
@@ -99,8 +99,8 @@ async def _maintenance(request: Request) -> Answer:
         raise HttpError(400, "Missing service ID")
     reason = (request.first("reason") or SERVICE_REASON) if flag(request, "enable") else None
     absent = NotFoundError(f'No service registered with ID "{service_id}"')
-    demand = partial(demand_change, service_id=service_id, absent=absent)
-    await change_if_allowed(request, demand, partial(set_maintenance, service_id=service_id, reason=reason))
+    require = partial(require_change, service_id=service_id, absent=absent)
+    await change_if_allowed(request, require, partial(set_maintenance, service_id=service_id, reason=reason))
     return Answer()
 
 
@@ -117,7 +117,7 @@ async def _list(request: Request) -> Answer[dict[str, AgentService]]:
     shown = {
         key: _shown(request, one) for key, one in services.items() if may_see_service(authorizer, one.definition.name)
     }
-    return Answer(shown, filter="service", headers=about_rights(len(shown) < len(services), request.token))
+    return Answer(shown, filter="service", headers=about_permissions(len(shown) < len(services), request.token))
 
 
 async def _one(request: Request) -> Answer[AgentService]:

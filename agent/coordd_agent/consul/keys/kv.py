@@ -178,8 +178,8 @@ _RECURSE = Parameter("recurse", "All keys that begin so", "boolean")
 _SEPARATOR = "/"
 _LAST = "\U0010ffff"
 """The last character of Unicode: behind a folder's name, it sorts after all keys in the folder."""
-_KEYS, _MOST_KEYS = 500, 50_000
-_MOST_PAGES = 25
+_KEYS, _MAX_KEYS = 500, 50_000
+_MAX_PAGES = 25
 """A search by `containing` looks at so many pages of keys, of which each has some thousand."""
 
 
@@ -188,7 +188,7 @@ async def _names(request: Request) -> Answer:
     With `containing`, the servers look through all keys that the token may read, a page with each
     request, so that others get their turns. `Unsearched` says that some keys were left. Raises:
     HttpError if a server is too old to search."""
-    limit = min(number(request.first("limit")), _MOST_KEYS) if request.has("limit") else _KEYS
+    limit = min(number(request.first("limit")), _MAX_KEYS) if request.has("limit") else _KEYS
     text = request.first("containing")
     query = KvList(request.first("prefix"), True, _SEPARATOR, after="", containing=text)
     found = await request.cluster.read_as_asked(query)
@@ -200,7 +200,7 @@ async def _names(request: Request) -> Answer:
         names.update(dict.fromkeys(page.keys))
         if not page.next or len(names) > limit:
             break
-        if text and pages == _MOST_PAGES:
+        if text and pages == _MAX_PAGES:
             unsearched = True
             break
         pages += 1
@@ -220,7 +220,7 @@ async def _count(request: Request) -> Answer:
     page, count, pages = found.value, 0, 1
     while isinstance(page, Keys):
         count += len(page.keys)
-        if not page.next or pages == _MOST_PAGES:
+        if not page.next or pages == _MAX_PAGES:
             break
         pages += 1
         page = (await request.cluster.read(msgspec.structs.replace(query, after=page.next))).value

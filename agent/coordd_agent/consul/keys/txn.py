@@ -21,7 +21,7 @@ from coordd_agent.consul.services.documents import check
 from coordd_agent.httpserver.reply import REASON
 from coordd_agent.services.consul_json import JsonError, decode
 
-MOST_OPERATIONS = 128
+MAX_OPERATIONS = 128
 MAX_BYTES = 512 * 1024
 _LONGEST_REASON = 1024
 _ATTEMPTS = 3
@@ -73,8 +73,8 @@ async def _recover(request: Request, steps: tuple[Step, ...], committed: Index) 
 def _operations(request: Request) -> list[Operation]:
     try:
         given = decode(request.body, list[TxnOp]) if request.body.strip() != b"null" else []
-        if len(given) > MOST_OPERATIONS:
-            raise HttpError(413, f"Transaction contains too many operations ({len(given)} > {MOST_OPERATIONS})")
+        if len(given) > MAX_OPERATIONS:
+            raise HttpError(413, f"Transaction contains too many operations ({len(given)} > {MAX_OPERATIONS})")
         return [operation(one) for one in given]
     except JsonError as error:
         raise HttpError(400, f"Failed to parse body: {error}") from error

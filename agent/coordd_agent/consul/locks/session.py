@@ -16,7 +16,7 @@ from coordd_agent.consul.schemas import Identity, Session
 from coordd_agent.services.consul_json import Duration, JsonError, parse_duration
 
 SECOND, MILLISECOND = 10**9, 10**6
-LEAST_TTL_NS, LONGEST_TTL_NS = 10 * SECOND, 86_400 * SECOND
+MIN_TTL_NS, LONGEST_TTL_NS = 10 * SECOND, 86_400 * SECOND
 _LONGEST_NS = (1 << 63) - 1
 """The longest lock delay that programs in Go can read. Other clients may set a longer one, which
 has the effect of a minute, and is shown as this."""
@@ -104,7 +104,7 @@ def _ttl(text: str) -> int:
         ttl = parse_duration(text) if text else 0
     except JsonError as error:
         raise HttpError(400, f"Session TTL '{text}' invalid: {error}") from error
-    if ttl and not LEAST_TTL_NS <= ttl <= LONGEST_TTL_NS:
+    if ttl and not MIN_TTL_NS <= ttl <= LONGEST_TTL_NS:
         # Patroni looks for this text in a 500.
         raise HttpError(500, f"Invalid Session TTL '{ttl}', must be between [10s=24h0m0s]")
     return ttl

@@ -245,7 +245,7 @@ async def _usage(request: Request) -> Answer[schemas.UsageReport]:
 # --- keyring ------------------------------------------------------------------------------------------------------------
 
 
-_MOST_RELAYS = 5
+_MAX_RELAYS = 5
 
 
 class _Key(msgspec.Struct, rename="pascal"):
@@ -258,7 +258,7 @@ def _keyring(request: Request) -> Answer:
     key = request.decoded(_Key, "Bad request: Request decode failed").key if request.method != "GET" else ""
     if fault := _relay_fault(request.first("relay-factor")) or _local_fault(request):
         raise HttpError(400, f"Bad request: {fault}")
-    _demand_base64(request, key)
+    _require_base64(request, key)
     raise HttpError(500, _NO_KEYRING)
 
 
@@ -267,8 +267,8 @@ def _relay_fault(factor: str) -> str:
         relays = parse_int(factor or "0")
     except JsonError as error:
         return f"Error parsing relay factor: {error}"
-    if not 0 <= relays <= _MOST_RELAYS:
-        return f"Invalid relay-factor: Relay factor must be in range: [0, {_MOST_RELAYS}]"
+    if not 0 <= relays <= _MAX_RELAYS:
+        return f"Invalid relay-factor: Relay factor must be in range: [0, {_MAX_RELAYS}]"
     return ""
 
 
@@ -282,7 +282,7 @@ def _local_fault(request: Request) -> str:
     return ""
 
 
-def _demand_base64(request: Request, key: str) -> None:
+def _require_base64(request: Request, key: str) -> None:
     try:
         binascii.a2b_base64(key, strict_mode=True)
     except ValueError as error:

@@ -23,7 +23,7 @@ from coordd.messages.metrics_history import Sample
 from coordd.messages.query import ListNodes, Nodes
 from coordd.types import server_name
 from coordd_agent.consul.endpoint import Access, Answer, Endpoint, Json, Read, Request
-from coordd_agent.consul.metrics import figures_of_servers
+from coordd_agent.consul.metrics import metrics_of_servers
 
 VERSION_S = 0.3
 _LEADER_S = 3.0
@@ -64,9 +64,9 @@ async def _told_by_leader(request: Request) -> Answer:
 
 async def _without_leader(request: Request) -> Answer:
     """Return the servers that the agent knows, with what each says about itself. `Leader` is empty."""
-    servers, figures = request.agent.servers, await figures_of_servers(request)
+    servers, metrics = request.agent.servers, await metrics_of_servers(request)
     rows, missing = [], []
-    for server, known in zip(servers, figures, strict=True):
+    for server, known in zip(servers, metrics, strict=True):
         row = _server(server, None, None) | {
             "Leader": False,
             "Healthy": known["up"],
@@ -165,7 +165,7 @@ async def _ready(request: Request) -> Answer[str]:
     if not syncer.is_taken_in:
         return Answer("the cluster has not taken this agent in yet: the agent's log says why", status=503)
     # An agent that restarts while no server is reachable stays ready: it answers from its cache.
-    if syncer.was_held and request.agent.figures().get("etcd_ready") is False:
+    if syncer.was_held and request.agent.metrics().get("etcd_ready") is False:
         return Answer("the cluster has not enabled the key history for etcd's API yet", status=503)
     return Answer("ready")
 

@@ -18,7 +18,7 @@ from coordd.errors import CoorddError
 from coordd.messages.client import Read, ReadResult
 from coordd_agent.consul.caller import REQUEST_S
 from coordd_agent.consul.filtering import Aside
-from coordd_agent.future import Later
+from coordd_agent.future import Future
 from coordd_agent.httpserver.reply import Reply
 from coordd_agent.requests.dispatch import Requests
 
@@ -41,8 +41,8 @@ class Plan:
         self._body = body
         self._token = token
         self._show = show
-        self._flight: Later[ReadResult | CoorddError] | None = None
-        self._shared: Later[Reply] = Later()
+        self._flight: Future[ReadResult | CoorddError] | None = None
+        self._shared: Future[Reply] = Future()
         """The reply to the read `_flight`."""
         self._last: ReadResult | CoorddError | None = None
         self._shown: Reply | None = None
@@ -50,15 +50,15 @@ class Plan:
         self.on_reply: Callable[[Reply], None] = lambda reply: None
         """Called with each new reply that the plan keeps."""
 
-    def answer(self) -> Later[Reply]:
+    def answer(self) -> Future[Reply]:
         """Return the reply that will come. Others may wait for it too. Raises: BusyError."""
         flight = self._requests.join(self._body, self._token, REQUEST_S)
         if flight is not self._flight:
-            self._flight, self._shared = flight, Later()
+            self._flight, self._shared = flight, Future()
             flight.then(partial(self._finish, self._shared))
         return self._shared
 
-    def _finish(self, shared: Later[Reply], found: ReadResult | CoorddError) -> None:
+    def _finish(self, shared: Future[Reply], found: ReadResult | CoorddError) -> None:
         if self._shown is None or found != self._last:
             self._last, self._shown = found, self._show(found)
             self.on_reply(self._shown)

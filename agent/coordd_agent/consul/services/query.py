@@ -228,7 +228,7 @@ async def _get(request: Request) -> Read[list[schemas.PreparedQuery]]:
     query_id = request.arguments["id"].lower()
     if not is_id(query_id):
         raise HttpError(500, _NO_UUID, read=True)
-    await _demand_shown(request, query_id, query_id)
+    await _require_shown(request, query_id, query_id)
     secrets = await visible_secrets(request)
 
     def show(found: PreparedQueries) -> list[schemas.PreparedQuery] | Answer:
@@ -237,7 +237,7 @@ async def _get(request: Request) -> Read[list[schemas.PreparedQuery]]:
     return Read(ListPreparedQueries(query_id), show)
 
 
-async def _demand_shown(request: Request, query_id: str, asked: str) -> None:
+async def _require_shown(request: Request, query_id: str, asked: str) -> None:
     """Raises: HttpError if the caller may not see the query. `asked` is the name or id in the
     request."""
     found = await request.cluster.read(ListPreparedQueries(query_id))
@@ -269,12 +269,12 @@ async def _execute(request: Request) -> Read[schemas.QueryResult]:
         found = msgspec.structs.replace(found, query=msgspec.structs.replace(query, mesh=True))
     nearest = await by_distance(request, request.first("near") or query.near, itself_first=True)
     servers = await entries(request, query.service) if not found.query.mesh else ()
-    elsewhere = await _failover(request, found) if query.datacenters or query.nearest_datacenters else None
+    remote = await _failover(request, found) if query.datacenters or query.nearest_datacenters else None
 
     def show(health: Health) -> schemas.QueryResult:
         known, datacenter = chosen(query, Health(health.entries or servers)), request.agent.datacenter
-        if not known and elsewhere is not None:
-            known, datacenter = elsewhere.instances, elsewhere.datacenter or datacenter
+        if not known and remote is not None:
+            known, datacenter = remote.instances, remote.datacenter or datacenter
         shown = [health_entry(one, datacenter) for one in known]
         random.shuffle(shown)
         ordered = nearest(shown, lambda one: one["Node"]["Node"])
@@ -283,7 +283,7 @@ async def _execute(request: Request) -> Read[schemas.QueryResult]:
             "Nodes": ordered[:limit] if limit > 0 else ordered,
             "DNS": schemas.QueryDns(query.ttl),
             "Datacenter": datacenter,
-            "Failovers": elsewhere.asked if elsewhere is not None else 0,
+            "Failovers": remote.asked if remote is not None else 0,
             **_about(request),
         }
 
@@ -318,7 +318,7 @@ async def _explain(request: Request) -> Read[schemas.QueryExplanation]:
     """Return the query with its template filled in, if the caller may read the definition."""
     _limit(request)
     found = await _find(request)
-    await _demand_shown(request, found.id, request.arguments["id"])
+    await _require_shown(request, found.id, request.arguments["id"])
 
     def show(again: PreparedQueries) -> schemas.QueryExplanation:
         return {"Query": _document(again.queries[0] if again.queries else found), **_about(request)}

@@ -20,7 +20,7 @@ from coordd_agent.consul.caller import Caller
 from coordd_agent.consul.endpoint import Request
 from coordd_agent.requests.agent_info import AboutAgent
 
-_MOST_CANDIDATES = 8
+_MAX_CANDIDATES = 8
 
 
 def server_of(agent: AboutAgent, entry: CatalogEntry) -> ServiceInfo | None:
@@ -42,7 +42,7 @@ async def entries(request: Request, service: str) -> tuple[HealthEntry, ...]:
 async def _entry(cluster: Caller, server: ServerInfo, nodes: tuple[NodeInfo, ...]) -> HealthEntry:
     name, host = server_name(server.id), host_of(server)
     candidates = [one.node for one in nodes if one.node.lower() == name.lower() or one.address == host]
-    for candidate in sorted(candidates, key=lambda one: one.lower() != name.lower())[:_MOST_CANDIDATES]:
+    for candidate in sorted(candidates, key=lambda one: one.lower() != name.lower())[:_MAX_CANDIDATES]:
         found = await cluster.find(NodeCatalog(candidate), Catalog)
         if found.entries and _runs_on(server, found.entries[0]):
             entry = found.entries[0]

@@ -84,7 +84,7 @@ class JsonGateway:
         become lines."""
         responses = method.run(caller, _each(read_all(method.request, incoming.body)))
         try:
-            await caller.demand_admission()
+            await caller.require_admission()
             first = await anext(responses, None)
         except Exception as error:
             return _failed(await method.failure(caller, error))

@@ -28,7 +28,7 @@ STREAM_BYTES = 4 * 1024
 """Memory that is counted for a streaming call, in addition to that of any stream."""
 _MAX_ERROR_LENGTH = 1024
 """Longest error message, in characters. Its header must fit into one frame."""
-MOST_WAITING = 16
+MAX_WAITING = 16
 """Unread requests of one stream after which the client may send no more."""
 _SLICE_BYTES = 256 * 1024
 
@@ -120,7 +120,7 @@ class GrpcCall:
                 break
             self._messages.append(bytes(self._part[5 : 5 + size]))
             del self._part[: 5 + size]
-        if len(self._messages) < MOST_WAITING:
+        if len(self._messages) < MAX_WAITING:
             self._stream.allow_all()
 
     async def _requests(self, kind: str) -> AsyncIterator[Message]:
@@ -130,7 +130,7 @@ class GrpcCall:
                 data = self._messages.popleft()
                 self._held.leave(5 + len(data))
                 message = _decoded(kind, data)
-                if len(self._messages) < MOST_WAITING:
+                if len(self._messages) < MAX_WAITING:
                     self._stream.allow_all()
                 yield message
                 await asyncio.sleep(0)  # let others work: thousands of messages may come at once
@@ -200,7 +200,7 @@ class GrpcCall:
     async def _run_stream(self, method: Method) -> None:
         caller = self._caller(method)
         try:
-            await caller.demand_admission()
+            await caller.require_admission()
             self._held.take(STREAM_BYTES)
             async with aclosing(method.run(caller, self._requests(method.request))) as responses:
                 async for response in responses:
@@ -221,7 +221,7 @@ class GrpcCall:
         if len(framed) <= MAX_MESSAGE_BYTES:
             self._send(framed)
             return
-        counted = min(len(framed), self._cluster.memory.most // 2)
+        counted = min(len(framed), self._cluster.memory.maximum // 2)
         self._held.take(counted)
         await self._send_slices(framed)
         self._held.leave(counted)
@@ -259,7 +259,7 @@ class GrpcCall:
 async def admit(caller: Caller, method: Method) -> None:
     """Check the rate limit before a request is parsed, which may take long. Raises: EtcdError."""
     try:
-        await caller.demand_admission()
+        await caller.require_admission()
     except Exception as error:
         raise await method.failure(caller, error) from error
 

@@ -10,14 +10,14 @@ import hpack
 
 __all__ = ["Headers"]
 
-MOST_KNOWN, LONGEST_KNOWN = 8, 512
+MAX_KNOWN, LONGEST_KNOWN = 8, 512
 """How many blocks are remembered, and the longest of them in bytes."""
 
 
 class Headers:
-    def __init__(self, most_bytes: int) -> None:
+    def __init__(self, max_bytes: int) -> None:
         """Take headers of at most this size in one block."""
-        self._decoder = hpack.Decoder(most_bytes)
+        self._decoder = hpack.Decoder(max_bytes)
         self._known: dict[bytes, Mapping[str, str]] = {}
 
     def read(self, block: bytes) -> Mapping[str, str]:
@@ -27,7 +27,7 @@ class Headers:
         newest, size = self._table()
         headers = {str(name): str(value) for name, value in self._decoder.decode(block)}
         newest_now, size_now = self._table()
-        if newest_now is not newest or size_now != size or len(self._known) >= MOST_KNOWN:
+        if newest_now is not newest or size_now != size or len(self._known) >= MAX_KNOWN:
             self._known.clear()
         elif len(block) <= LONGEST_KNOWN:
             self._known[block] = headers

@@ -389,7 +389,7 @@ class Http2(asyncio.Protocol):
         """Send more on all streams, as a common window has grown. Raises: ConnectionFaultError."""
         if self._settings_widened:
             for stream in self._streams.values():
-                stream.demand_window()
+                stream.require_window()
         self._widened = self._settings_widened = False
         self._flush_in_turn()
 

@@ -19,7 +19,7 @@ from coordd_agent.etcd.protocol import ENUMS, MESSAGES, Field, fields_of
 
 Json: TypeAlias = Any
 
-MOST_ITEMS, MOST_MESSAGES = 4096, 32_768
+MAX_ITEMS, MAX_MESSAGES = 4096, 32_768
 """Most items in all lists of one request, and most messages in a body of several requests. A
 transaction may have 1,024 operations."""
 DEEPEST = 100
@@ -68,8 +68,8 @@ def read_one(kind: str, text: bytes) -> Message:
 
 def read_all(kind: str, text: bytes) -> Iterator[Message]:
     """Return one message for each JSON value. Raises: JsonFormError, after the valid ones."""
-    if text.count(b"{") > MOST_MESSAGES:
-        raise JsonFormError(f"the request has more than {MOST_MESSAGES} messages")
+    if text.count(b"{") > MAX_MESSAGES:
+        raise JsonFormError(f"the request has more than {MAX_MESSAGES} messages")
     try:
         body = text.decode()
     except UnicodeDecodeError as error:
@@ -148,8 +148,8 @@ class _Reading:
                 given[field.name] = self._value(field.type, content, name)
             elif isinstance(content, list):
                 self._items += len(content)
-                if self._items > MOST_ITEMS:
-                    raise JsonFormError(f"the lists of the request have more than {MOST_ITEMS} items")
+                if self._items > MAX_ITEMS:
+                    raise JsonFormError(f"the lists of the request have more than {MAX_ITEMS} items")
                 given[field.name] = [self._value(field.type, one, name) for one in content]
             else:
                 raise JsonFormError(f"{name} must be a list")

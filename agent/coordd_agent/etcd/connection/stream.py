@@ -213,9 +213,9 @@ class Stream:
 
     def widen(self, size: int) -> None:
         self._widened += size
-        self.demand_window()
+        self.require_window()
 
-    def demand_window(self) -> None:
+    def require_window(self) -> None:
         """Raises: ConnectionFaultError if the client has allowed more than HTTP/2 can express."""
         if self._connection.stream_window + self._widened > MAX_WINDOW:
             raise ConnectionFaultError(FLOW_CONTROL)

@@ -24,18 +24,18 @@ class Written(NamedTuple):
     key: Path
 
 
-def create_authority(folder: Path, name: str, days: int) -> Written:
+def create_authority(directory: Path, name: str, days: int) -> Written:
     """Make an authority's certificate and key. Raises: ConfigError, also if they exist already."""
     key = ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
     builder = _builder(subject, subject, key, days).add_extension(x509.BasicConstraints(ca=True, path_length=0), True)
     builder = builder.add_extension(_usage(signs=True), True)
-    return _write(folder, "ca", builder.sign(key, hashes.SHA256()), key)
+    return _write(directory, "ca", builder.sign(key, hashes.SHA256()), key)
 
 
 def create_certificate(
     authority: Written,
-    folder: Path,
+    directory: Path,
     name: str,
     days: int,
     names: Sequence[str],
@@ -72,7 +72,7 @@ def create_certificate(
     )
     if also:
         builder = builder.add_extension(x509.SubjectAlternativeName(also), False)
-    return _write(folder, name, builder.sign(signing, hashes.SHA256()), key)
+    return _write(directory, name, builder.sign(signing, hashes.SHA256()), key)
 
 
 def _builder(
@@ -105,8 +105,8 @@ def _usage(*, signs: bool) -> x509.KeyUsage:
     )
 
 
-def _write(folder: Path, name: str, certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> Written:
-    written = Written(folder / f"{name}.pem", folder / f"{name}-key.pem")
+def _write(directory: Path, name: str, certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> Written:
+    written = Written(directory / f"{name}.pem", directory / f"{name}-key.pem")
     private = key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )

@@ -17,14 +17,14 @@ app.add_typer(ca, name="ca")
 app.add_typer(cert, name="cert")
 
 
-Folder = Annotated[Path, typer.Option("--dir", help="Folder for the files.")]
+Directory = Annotated[Path, typer.Option("--dir", help="Folder for the files.")]
 
 
 @ca.command("create")
 @command
 def create_ca(
     call: Call,
-    folder: Folder = Path(),
+    folder: Directory = Path(),
     name: Annotated[str, typer.Option(help="What it is called in certificates.")] = "coordd CA",
     days: Annotated[int, typer.Option(min=1, max=36_500, help="How long it is valid.")] = 1_825,
 ) -> None:
@@ -40,7 +40,7 @@ def create_ca(
 def create_cert(
     call: Call,
     name: Annotated[str, typer.Argument(help="Name of the files, and of who shows it: a host, or a client.")],
-    folder: Folder = Path(),
+    folder: Directory = Path(),
     dns: Annotated[list[str] | None, typer.Option(help="A further name of the host. May be repeated.")] = None,
     ip: Annotated[list[str] | None, typer.Option(help="An address of the host. May be repeated.")] = None,
     client: Annotated[bool, typer.Option("--client", help="For a client, not for an agent.")] = False,

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from coordd.errors import HistoryOffError
 from coordd.messages.durations import moment
-from coordd.messages.timeline import MOST_ROWS, Happening, ListTimeline, Timeline
+from coordd.messages.timeline import MAX_ROWS, Happening, ListTimeline, Timeline
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.parsing import completion
 from coordd_cli.parsing.values import duration
@@ -62,7 +62,7 @@ def timeline(
 def _pages(read: Callable[[ListTimeline], Timeline], asked: ListTimeline, since: int, limit: int) -> list[Happening]:
     found = list[Happening]()
     while len(found) < limit:
-        page = read(replace(asked, limit=min(limit - len(found), MOST_ROWS)))
+        page = read(replace(asked, limit=min(limit - len(found), MAX_ROWS)))
         found += [one for one in page.rows if one.time >= since]
         asked = replace(asked, after=page.next)
         if not page.next or page.reached < since:

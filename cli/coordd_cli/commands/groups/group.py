@@ -111,7 +111,7 @@ def add(
 
     clusters = Clusters(call)
     prefixes = list(dict.fromkeys(prefix or []))
-    _demand_apart(prefixes, clusters.homes)
+    _require_apart(prefixes, clusters.homes)
     voters = [one for one in clusters.servers if one.voter]
     if leader is not None and leader not in [server_name(one.id) for one in voters]:
         raise NotFoundError(f"no voter is named {leader}: see `coordctl members`")
@@ -129,7 +129,7 @@ def add(
     call.render.done(f"group {name} runs{told}", group=name, prefixes=prefixes)
 
 
-def _demand_apart(prefixes: Sequence[str], homes: Sequence[Home]) -> None:
+def _require_apart(prefixes: Sequence[str], homes: Sequence[Home]) -> None:
     """Check prefixes before anything is done. Raises: InvalidError, ConflictError."""
     if "" in prefixes:
         raise InvalidError("a group gets keys with a prefix, not all keys")
@@ -184,7 +184,7 @@ def move(
     from coordd_cli.commands.groups.moves import Clusters
 
     clusters = Clusters(call)
-    _demand_apart([prefix], clusters.homes)
+    _require_apart([prefix], clusters.homes)
     clusters.move(prefix, to)
     call.render.done(f"{prefix} lives in {to}", prefix=prefix, cluster=to)
 

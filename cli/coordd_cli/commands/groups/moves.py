@@ -15,7 +15,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from coordd.client import request_types
-from coordd.client.request_types import Ask
+from coordd.client.request_types import ClientRequest
 from coordd.errors import (
     BusyError,
     ConflictError,
@@ -87,8 +87,8 @@ class Side:
         self._call = call
         self._first = first
 
-    def ask(self, ask: Ask[T]) -> T:
-        return self._call.link.client.ask(ask if self._first else request_types.elsewhere(self.name, ask))
+    def ask(self, ask: ClientRequest[T]) -> T:
+        return self._call.link.client.ask(ask if self._first else request_types.remote(self.name, ask))
 
     def read(self, query: Query, kind: type[T]) -> T:
         return request_types.expect(self._patiently(request_types.read(query, timeout=_ANSWER_SECONDS)).value, kind)
@@ -114,7 +114,7 @@ class Side:
         """Return how far this cluster has copied the keys, or None if it does not copy them."""
         return next(iter(self.read(ListCopies(prefix), Copies).copies), None)
 
-    def _patiently(self, ask: Ask[T]) -> T:
+    def _patiently(self, ask: ClientRequest[T]) -> T:
         until = time.monotonic() + PATIENCE_SECONDS / 2
         while True:
             try:

@@ -10,7 +10,7 @@ from typing import Annotated
 import typer
 
 from coordd.errors import ConfigError
-from coordd.processes.file_access import is_file, is_folder
+from coordd.processes.file_access import is_directory, is_file
 from coordd_cli.call import Call, command
 
 _PLACES = {
@@ -22,7 +22,7 @@ _PLACES = {
     "coordd.sysusers": "etc/sysusers.d/coordd.conf",
     "coordd.tmpfiles": "etc/tmpfiles.d/coordd.conf",
 }
-_FOLDER = "etc/coordd"
+_DIRECTORY = "etc/coordd"
 _IN_PACKAGE = Path(__file__).parents[2] / "systemd"
 _IN_SOURCE_TREE = Path(__file__).parents[4] / "systemd"
 _BIN = "/usr/local/bin/"
@@ -40,7 +40,7 @@ def install_units(
 
     Files in /etc/coordd that only the folder's mode has protected get a mode that protects them.
     """
-    source = _IN_PACKAGE if is_folder(_IN_PACKAGE) else _IN_SOURCE_TREE
+    source = _IN_PACKAGE if is_directory(_IN_PACKAGE) else _IN_SOURCE_TREE
     programs = Path(sys.argv[0]).resolve().parent
     if not is_file(programs / "coordd"):
         programs = Path(sysconfig.get_path("scripts"))
@@ -56,21 +56,21 @@ def install_units(
         except OSError as error:
             raise ConfigError(f"{path} can't be written: {os.strerror(error.errno or 0).lower()}") from error
         call.render.done(f"{path}", file=str(path))
-    for closed in _close_files(root / _FOLDER):
+    for closed in _close_files(root / _DIRECTORY):
         call.render.note(f"{closed} stays closed to other users, though its folder will be open to them")
 
 
-def _close_files(folder: Path) -> list[Path]:
+def _close_files(directory: Path) -> list[Path]:
     """Take the rights of other users from files in a folder that these users can't enter.
     `systemd-tmpfiles` is about to open the folder, and then only the mode of each file protects it.
     The same people as before can read a file afterwards. Returns the files and folders whose rights
     were changed."""
     changed = []
     try:
-        around = folder.stat()
+        around = directory.stat()
         if around.st_mode & 0o001:
             return []
-        for path in sorted(folder.iterdir()):
+        for path in sorted(directory.iterdir()):
             found = path.lstat()
             if stat.S_ISLNK(found.st_mode) or not found.st_mode & 0o007:
                 continue
@@ -83,5 +83,5 @@ def _close_files(folder: Path) -> list[Path]:
     except FileNotFoundError:
         return []
     except OSError as error:
-        raise ConfigError(f"{folder} can't be protected: {os.strerror(error.errno or 0).lower()}") from error
+        raise ConfigError(f"{directory} can't be protected: {os.strerror(error.errno or 0).lower()}") from error
     return changed

@@ -9,7 +9,7 @@ import typer
 
 from coordd.errors import ConfigError
 from coordd.processes.children import program, unset_environment
-from coordd.processes.file_access import exists, is_folder
+from coordd.processes.file_access import exists, is_directory
 from coordd.settings.config import read_toml
 from coordd_cli.call import Call, command
 from coordd_cli.settings import resolve
@@ -94,7 +94,7 @@ def faults_of(file: Path, with_files: bool = True) -> list[str]:
 
 def _reader(file: Path) -> str:
     """Return the program whose settings this file has, or "" for services and checks."""
-    if is_folder(file) or file.suffix.lower() != ".toml":
+    if is_directory(file) or file.suffix.lower() != ".toml":
         return ""
     if file.name in _PROGRAMS:
         return _PROGRAMS[file.name]

@@ -77,7 +77,7 @@ def put(
     if len(content) > MAX_VALUE_BYTES:
         raise InvalidError(f"a value has at most {MAX_VALUE_BYTES} bytes, not {len(content)}")
     done = call.link.write(KvPut(key, content, flags, cas=cas, fence=fence), Done)
-    _demand(done, key, cas)
+    _require(done, key, cas)
     call.render.done(
         f"{key}: version {done.version}, index {done.index}", key=key, index=done.index, version=done.version
     )
@@ -99,7 +99,7 @@ def delete(
         raise UsageError("--recurse goes neither with --cas nor with --fence")
     there = _is_there(call, key, recurse)
     done = _delete_tree(call, key) if recurse else call.link.write(KvDelete(key, cas, fence), Done)
-    _demand(done, key, cas)
+    _require(done, key, cas)
     nothing = "nothing to delete: no key begins so" if recurse else "nothing to delete: there is no such key"
     if not there and key[1:] and key.startswith("/") and _is_there(call, key[1:], recurse):
         nothing += f"; {key[1:]} is another one"
@@ -110,8 +110,8 @@ def delete(
 def _own_name(call: Call, key: str) -> str:
     """Return the key without its first slash, because HTTP clients can't reach a key that begins
     with one. It stays if there are keys in the same folder that begin with it."""
-    folder = key[: key.find("/", 1) + 1] or key
-    if not key[1:] or not key.startswith("/") or _is_there(call, folder, recurse=True):
+    directory = key[: key.find("/", 1) + 1] or key
+    if not key[1:] or not key.startswith("/") or _is_there(call, directory, recurse=True):
         return key
     call.render.note(f"the key is {key[1:]}, without the first slash")
     return key[1:]
@@ -167,7 +167,7 @@ def list_(
         call.render.rows(rows, ["key", "value", "version", "modify_index"])
 
 
-def _demand(done: Done, key: str, cas: int | None) -> None:
+def _require(done: Done, key: str, cas: int | None) -> None:
     if not done.ok:
         reason = f"its modify index is not {cas}" if cas else "it exists"
         raise ConflictError(f"{key} was not changed: {reason}")

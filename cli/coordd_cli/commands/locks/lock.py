@@ -124,7 +124,7 @@ def run(
         held = call.link.client.locks(wanted, ttl=seconds[0], wait=seconds[1], purpose=purpose)
     else:
         held = call.link.client.lock(
-            name, ttl=seconds[0], wait=seconds[1], places=places, shared=shared, purpose=purpose, fenced=fenced
+            name, ttl=seconds[0], wait=seconds[1], limit=places, shared=shared, purpose=purpose, fenced=fenced
         )
     status = run_locked(call, held, arguments, seconds[0], {"COORD_LOCK_NAME": name}, once)
     if status:

@@ -165,13 +165,13 @@ def info(
     ] = "",
 ) -> None:
     """Show what the agent, or with --server a server, knows of itself."""
-    figures = call.link.request(InfoRequest(), Info).figures
+    metrics = call.link.request(InfoRequest(), Info).figures
     if not figure:
-        call.render.one(dict(sorted(figures.items())))
+        call.render.one(dict(sorted(metrics.items())))
         return
-    if figure not in figures:
-        raise typer.BadParameter(f"there is no figure {figure!r}; there are {', '.join(sorted(figures))}")
-    call.render.done(str(figures[figure]), **{figure: figures[figure]})
+    if figure not in metrics:
+        raise typer.BadParameter(f"there is no figure {figure!r}; there are {', '.join(sorted(metrics))}")
+    call.render.done(str(metrics[figure]), **{figure: metrics[figure]})
 
 
 def _node_statuses(checks: Checks) -> dict[str, str]:

@@ -32,7 +32,7 @@ from coordd_cli.parsing.command_groups import noun
 from coordd_cli.render import as_object
 
 if TYPE_CHECKING:
-    from coordd.recovery import FolderContent, Plan
+    from coordd.recovery import DirectoryContent, Plan
 
 _CONFIG = Path("/etc/coordd/server.toml")
 
@@ -274,7 +274,7 @@ def recover(
     call.render.done(f"Start the server now. The files that it had are in {kept}.", copy=kept)
 
 
-def _show(call: Call, found: "FolderContent", again: str) -> None:
+def _show(call: Call, found: "DirectoryContent", again: str) -> None:
     """Print what this server has. `again` is how to type this command on this host."""
     voters = [member.name for member in found.configuration.members if member.voter]
     call.render.one(

@@ -135,9 +135,9 @@ def _local_only(one: RegisteredService) -> dict[str, object]:
 def _dns_place(call: Call) -> tuple[str, str]:
     """Return the address of the agent's DNS and its domain. They come from the settings, or from
     the agent, or are the default ones: the agent's DNS may answer even if its socket does not."""
-    figures: Mapping[str, object] = {}
+    metrics: Mapping[str, object] = {}
     if not call.resolved.direct:
         with contextlib.suppress(CoorddError):
-            figures = call.link.request(InfoRequest(), Info, _INFO_SECONDS).figures
-    address = call.settings.dns_address or figures.get("dns_address", _DEFAULT_ADDRESS)
-    return str(address), str(figures.get("dns_domain", _DEFAULT_DOMAIN))
+            metrics = call.link.request(InfoRequest(), Info, _INFO_SECONDS).figures
+    address = call.settings.dns_address or metrics.get("dns_address", _DEFAULT_ADDRESS)
+    return str(address), str(metrics.get("dns_domain", _DEFAULT_DOMAIN))

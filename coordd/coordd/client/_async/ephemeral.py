@@ -18,7 +18,7 @@ from coordd.client import request_types
 from coordd.client._async.requests import AsyncRequests
 from coordd.client._async.shell import Event, Worker, start, wait
 from coordd.client.locks import MIN_TTL_SECONDS
-from coordd.client.request_types import Ask
+from coordd.client.request_types import ClientRequest
 from coordd.client.transactions import delete, if_key
 from coordd.errors import ConfigError, ConflictError, CoorddError, InvalidError, NotFoundError
 from coordd.messages.check import CheckSpec
@@ -27,7 +27,7 @@ from coordd.messages.command import KvPut, ServiceDefinition, Step
 from coordd.messages.local import DeregisterService, LocalBody, RegisterService, UpdateTtlCheck
 from coordd.messages.query import Transacted
 
-_LEAST_DEREGISTER_MS = 60_000
+_MIN_DEREGISTER_MS = 60_000
 _TRIES = 10
 """Number of attempts to set a key while others change it."""
 
@@ -161,7 +161,7 @@ class AsyncService(_AsyncKept):
             id=f"service:{self.id}",
             ttl_ms=int(self._ttl * 1000),
             status="passing",
-            deregister_critical_service_after_ms=_LEAST_DEREGISTER_MS,
+            deregister_critical_service_after_ms=_MIN_DEREGISTER_MS,
         )
         await self._ask(RegisterService(self._definition, (check,)))
 
@@ -172,5 +172,5 @@ class AsyncService(_AsyncKept):
         await self._ask(DeregisterService(self.id))
 
     async def _ask(self, body: LocalBody) -> None:
-        wanted: Ask[ReplyBody] = request_types.request(body)  # type: ignore[arg-type]
+        wanted: ClientRequest[ReplyBody] = request_types.request(body)  # type: ignore[arg-type]
         await self._client.ask(wanted)

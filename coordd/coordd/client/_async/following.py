@@ -4,7 +4,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 
 from coordd.client import request_types
 from coordd.client._async.shell import sleep
-from coordd.client.request_types import Ask
+from coordd.client.request_types import ClientRequest
 from coordd.errors import BusyError, NoLeaderError, NotLeaderError, TimedOutError
 from coordd.messages.client import ReadResult
 from coordd.messages.query import Query
@@ -14,7 +14,9 @@ _PAUSE_SECONDS = 0.5
 _PASSING = (BusyError, NoLeaderError, NotLeaderError, TimedOutError)
 
 
-async def patiently(ask: Callable[[Ask[ReadResult]], Awaitable[ReadResult]], wanted: Ask[ReadResult]) -> ReadResult:
+async def patiently(
+    ask: Callable[[ClientRequest[ReadResult]], Awaitable[ReadResult]], wanted: ClientRequest[ReadResult]
+) -> ReadResult:
     """Ask until there is an answer, or an error that another attempt would not change."""
     while True:
         try:
@@ -23,7 +25,9 @@ async def patiently(ask: Callable[[Ask[ReadResult]], Awaitable[ReadResult]], wan
             await sleep(_PAUSE_SECONDS)
 
 
-async def results(ask: Callable[[Ask[ReadResult]], Awaitable[ReadResult]], query: Query) -> AsyncGenerator[ReadResult]:
+async def results(
+    ask: Callable[[ClientRequest[ReadResult]], Awaitable[ReadResult]], query: Query
+) -> AsyncGenerator[ReadResult]:
     """Yield a query's result, and again whenever it may have changed. The same result may come
     twice. Raises: errors that another attempt would not change, such as DeniedError, or
     TransportError after `close`."""

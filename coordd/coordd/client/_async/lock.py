@@ -19,7 +19,7 @@ from coordd.client._async.following import results
 from coordd.client._async.renewer import AsyncRenewer
 from coordd.client._async.shell import Event, Worker, notify, shielded, sleep, start, to_its_end
 from coordd.client.locks import Hold, LockSettings, LockState
-from coordd.client.request_types import Ask
+from coordd.client.request_types import ClientRequest
 from coordd.client.settings import clock
 from coordd.client.steps import Steps
 from coordd.errors import (
@@ -48,7 +48,7 @@ class _Asker(Protocol):
 
     def agent_obstacle(self) -> Coroutine[Any, Any, ConflictError | None]: ...
 
-    def ask(self, ask: Ask[T]) -> Coroutine[Any, Any, T]: ...
+    def ask(self, ask: ClientRequest[T]) -> Coroutine[Any, Any, T]: ...
 
     def follow(self, steps: Steps[T]) -> Coroutine[Any, Any, T]: ...
 

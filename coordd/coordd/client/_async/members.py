@@ -41,7 +41,7 @@ class AsyncMembers:
         await self.lock.acquire()
         try:
             holders = [*await self._holders(0.0)]
-            self._demand_agreement(holders)
+            self._require_agreement(holders)
         except BaseException:  # otherwise the others would leave a part to this process
             await to_its_end(self.leave)
             raise
@@ -55,7 +55,7 @@ class AsyncMembers:
         """Return all members after a change or `wait` seconds, in the same order for everyone."""
         return self._members(await self._holders(wait))
 
-    def _demand_agreement(self, holders: Iterable[LockHolder]) -> None:
+    def _require_agreement(self, holders: Iterable[LockHolder]) -> None:
         for one in holders:
             purpose = one.user.purpose
             if purpose.endswith(f" {self._unit}") and purpose != self._purpose and one.token < self.lock.token:

@@ -11,13 +11,13 @@ from typing import TypeAlias
 from coordd.client._async.shell import Event, Future, Worker, has_ended, start, wait
 from coordd.client.locks import Hold
 from coordd.client.renewals import Renewals
-from coordd.client.request_types import Ask
+from coordd.client.request_types import ClientRequest
 from coordd.client.settings import clock
 from coordd.errors import CoorddError
 from coordd.messages.client import Renewed
 from coordd.messages.command import Fence
 
-Begin: TypeAlias = Callable[[Ask[Renewed]], Future[Renewed]]
+Begin: TypeAlias = Callable[[ClientRequest[Renewed]], Future[Renewed]]
 """A function that begins a request and returns its future. May raise a CoorddError."""
 
 _LONGEST_NAP_SECONDS = 1.0

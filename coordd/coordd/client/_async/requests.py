@@ -14,7 +14,7 @@ from coordd.client.changes import Changes, Following, begin
 from coordd.client.elections import Leader
 from coordd.client.locks import LockSettings
 from coordd.client.pages import Pages
-from coordd.client.request_types import Ask
+from coordd.client.request_types import ClientRequest
 from coordd.client.steps import Steps
 from coordd.errors import ConflictError, InvalidError
 from coordd.messages.client import Body, Consistency, Info, ReadResult, ReplyBody, Servers
@@ -53,7 +53,7 @@ class AsyncRequests(ABC):
     """Whether the agent is known to support feature level 5."""
 
     @abstractmethod
-    async def ask(self, ask: Ask[T]) -> T: ...
+    async def ask(self, ask: ClientRequest[T]) -> T: ...
 
     async def agent_obstacle(self) -> ConflictError | None:
         """Return why the agent can't forward requests of feature level 5, or None if it can. An
@@ -249,12 +249,12 @@ class AsyncRequests(ABC):
         lock_delay: float = 0.0,
         node: str = "",
         on_lost: Callable[[], None] | None = None,
-        places: int = 1,
+        limit: int = 1,
         shared: bool = False,
         purpose: str = "",
         fenced: bool = False,
-        refuse_circle: bool = False,
-        beside: AsyncLock | None = None,
+        detect_deadlock: bool = False,
+        same_session_as: AsyncLock | None = None,
     ) -> AsyncLock:
         """Return a lock, to be held in a `with` block. `AsyncLock` explains what a holder must do.
 
@@ -262,21 +262,21 @@ class AsyncRequests(ABC):
         - `lock_delay`: for how many seconds nobody gets the lock after it was lost.
         - `node`: the lock is also lost when this node is deregistered.
         - `shared`: hold the lock together with others who share it.
-        - `places`: how many may hold the lock at the same time. All must give the same number.
+        - `limit`: how many may hold the lock at the same time. All must give the same number.
           `consul lock -n` can take some of the places.
-        - `fenced`: for a lock with `places`, use a queue and fencing tokens. `consul lock -n` can't
+        - `fenced`: for a lock with `limit`, use a queue and fencing tokens. `consul lock -n` can't
           take part then.
         - `purpose`: a text that `coordctl lock list` shows.
-        - `beside`: another lock that is already held. The new one uses its session, so that the
+        - `same_session_as`: another lock that is already held. The new one uses its session, so that the
           cluster knows that one process has both.
-        - `refuse_circle`: raise ConflictError instead of waiting for a session that itself waits
+        - `detect_deadlock`: raise ConflictError instead of waiting for a session that itself waits
           for a lock of this one.
 
-        Raises: LockLostError if `beside` is not held, InvalidError if another client holds it.
+        Raises: LockLostError if `same_session_as` is not held, InvalidError if another client holds it.
         """
-        session = beside.session_for(self) if beside is not None else ""
+        session = same_session_as.session_for(self) if same_session_as is not None else ""
         settings = LockSettings(
-            name, ttl, wait, lock_delay, node, places, shared, purpose, fenced, refuse_circle, session=session
+            name, ttl, wait, lock_delay, node, limit, shared, purpose, fenced, detect_deadlock, session=session
         )
         return AsyncLock(self, settings, on_lost)
 

@@ -3,14 +3,14 @@
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
-from coordd.client.request_types import Ask
+from coordd.client.request_types import ClientRequest
 from coordd.client.steps import Steps
 from coordd.errors import CoorddError
 
 T = TypeVar("T")
 
 
-async def follow_async(steps: Steps[T], ask: Callable[[Ask[Any]], Awaitable[Any]]) -> T:
+async def follow_async(steps: Steps[T], ask: Callable[[ClientRequest[Any]], Awaitable[Any]]) -> T:
     try:
         wanted = next(steps)
         while True:

@@ -84,25 +84,25 @@ class AsyncWorkQueue:
     """
 
     def __init__(
-        self, client: AsyncRequests, name: str, *, ttl: float = 15.0, tries: int | None = 100, pause: float = 1.0
+        self, client: AsyncRequests, name: str, *, ttl: float = 15.0, tries: int | None = 100, backoff: float = 1.0
     ) -> None:
         if len(name) > _LONGEST_NAME:
             raise InvalidError(f"the name of a queue has up to {_LONGEST_NAME} characters, not {len(name)}")
         if tries is not None and tries < 1:
             raise InvalidError(f"queue {name!r}: a job is tried at least once, not {tries} times")
-        if not 0 <= pause <= jobs.LONGEST_PAUSE_SECONDS:
-            raise InvalidError(f"queue {name!r}: a pause is 0 to {jobs.LONGEST_PAUSE_SECONDS:g} s, not {pause} s")
+        if not 0 <= backoff <= jobs.LONGEST_PAUSE_SECONDS:
+            raise InvalidError(f"queue {name!r}: a pause is 0 to {jobs.LONGEST_PAUSE_SECONDS:g} s, not {backoff} s")
         self.name = name
         self._client = client
         self._ttl = ttl
         self._tries = tries
-        self._pause = pause
+        self._pause = backoff
 
     @property
     def failed(self) -> "AsyncWorkQueue":
         """The queue NAME.failed, with the jobs that have failed too often. Raises: InvalidError if
         its name would be too long. Then failed jobs stay in this queue and are tried for ever."""
-        return AsyncWorkQueue(self._client, f"{self.name}.failed", ttl=self._ttl, tries=None, pause=self._pause)
+        return AsyncWorkQueue(self._client, f"{self.name}.failed", ttl=self._ttl, tries=None, backoff=self._pause)
 
     async def put(self, value: bytes | str) -> None:
         await self._client.kv_put(jobs.new_key(self.name, time.time_ns(), uuid.uuid4().hex), value, cas=0)

@@ -11,16 +11,16 @@ from msgspec.structs import replace
 
 from coordd.errors import ConflictError, DamagedError
 from coordd.messages.bootstrap import FoundingNote, FoundingQuestion, Here, Wanted
-from coordd.raft.events import Founded
+from coordd.raft.events import Bootstrapped
 from coordd.raft.output import Accepted
 from coordd.server.assembly import Parts
 from coordd.server.bootstrap.join import Meeting
-from coordd.server.bootstrap.participant import FoundingTalk, ToSay
-from coordd.server.deps import Ports
-from coordd.server.listeners import Doors
+from coordd.server.bootstrap.participant import BootstrapTalk, ToSay
+from coordd.server.deps import Deps
+from coordd.server.listeners import Listeners
 from coordd.server.members.server_discovery import ServerDiscovery, misses_leader
 from coordd.settings.host_address import reached_at
-from coordd.storage.bootstrap import FoundingRecord, read_founding, write_founding
+from coordd.storage.bootstrap import BootstrapRecord, read_bootstrap, write_bootstrap
 from coordd.storage.recovery import Recovered
 from coordd.transport.security import KeyPair
 from coordd.types import Configuration, Member, ServerId, server_name
@@ -28,22 +28,22 @@ from coordd.types import Configuration, Member, ServerId, server_name
 _SAY_SECONDS = 0.5
 
 
-def founding_record(folder: Path, me: ServerId, recovered: Recovered) -> FoundingRecord:
+def bootstrap_record(directory: Path, me: ServerId, recovered: Recovered) -> BootstrapRecord:
     """Return what this server has promised while a cluster was founded. Once the log has a
     configuration, the file may be missing or damaged: the first log entry says the same. Raises:
     DamagedError, StorageError."""
     try:
-        record = read_founding(folder, me)
+        record = read_bootstrap(directory, me)
     except DamagedError:
         if recovered.newest_configuration is None:
             raise
-        record = FoundingRecord()
-    if record == FoundingRecord() and recovered.configurations:
+        record = BootstrapRecord()
+    if record == BootstrapRecord() and recovered.configurations:
         index, configuration = recovered.configurations[0]
         # After `coordctl operator recover` the log begins with the configuration of an earlier
         # cluster.
         if index == 1 and configuration.cluster_id == recovered.configurations[-1][1].cluster_id:
-            return FoundingRecord(configuration=configuration)
+            return BootstrapRecord(configuration=configuration)
     return record
 
 
@@ -53,31 +53,31 @@ class Founders:
     def __init__(
         self,
         parts: Parts,
-        ports: Ports,
-        doors: Doors,
+        deps: Deps,
+        doors: Listeners,
         pair: KeyPair,
         recovered: Recovered,
         discovery: ServerDiscovery,
     ) -> None:
         """Create this server's part. `pair` is its key pair. Raises: ConfigError, DamagedError,
         StorageError."""
-        settings, hello, links, operator = ports.settings, ports.hello, ports.links, parts.operator
+        settings, hello, links, operator = deps.settings, deps.hello, deps.links, parts.operator
         addresses = reached_at(settings.raft_advertised), reached_at(settings.client_advertised)
-        self._me = me = Member(ports.me, *addresses, pair.public, voter=True)
+        self._me = me = Member(deps.me, *addresses, pair.public, voter=True)
         self._node = parts.node
         self._links = links
-        self._roster = ports.roster
+        self._roster = deps.roster
         self._operator = operator
         self._doors = doors
-        self._log = ports.log
+        self._log = deps.log
         self._now = 0.0
         self._say_at = 0.0
-        self._talk = FoundingTalk(
+        self._talk = BootstrapTalk(
             me=me,
             cluster_name=settings.cluster_name,
             names=[*settings.expected_names, *(entry.name for entry in settings.servers)],
-            record=founding_record(settings.data_dir, me.id, recovered),
-            write=lambda record: write_founding(settings.data_dir, me.id, record),
+            record=bootstrap_record(settings.data_dir, me.id, recovered),
+            write=lambda record: write_bootstrap(settings.data_dir, me.id, record),
             cluster_id=self._cluster_id,
         )
         self._talk.wanted = me.name in settings.expected_names
@@ -85,7 +85,7 @@ class Founders:
         self._meeting: Meeting | None = None
         if doors.meeting is not None:
             self._meeting = Meeting(
-                ports,
+                deps,
                 doors,
                 pair,
                 self._talk,
@@ -153,16 +153,16 @@ class Founders:
         """Begin the log as was agreed on, and tell the operator of the outcome."""
         if self._node.configuration is not None:
             self._doors.tells_refused = True
-            if self._operator.founding_asked:
-                self._operator.founded()
+            if self._operator.bootstrap_asked:
+                self._operator.bootstrapped()
         elif self._talk.configuration is not None:
             self._begin(self._talk.configuration)
-        elif self._operator.founding_asked:
+        elif self._operator.bootstrap_asked:
             self._talk.wanted = True
             if self._talk.obstacles:
                 reason = "; ".join(self._talk.obstacles.values())
                 self._log.error("founding refused", reason=reason)
-                self._operator.founding_failed(ConflictError(reason))
+                self._operator.bootstrap_failed(ConflictError(reason))
                 self._talk.give_up()
 
     def _cluster_id(self) -> str:
@@ -173,6 +173,8 @@ class Founders:
         return self._links.cluster_id or ("unknown" if has_voted else "")
 
     def _begin(self, configuration: Configuration) -> None:
-        if isinstance(self._node.found(Founded(configuration, campaigns=self._talk.is_founder), self._now), Accepted):
+        if isinstance(
+            self._node.found(Bootstrapped(configuration, campaigns=self._talk.is_founder), self._now), Accepted
+        ):
             names = [member.name for member in configuration.members]
             self._log.info("founded", cluster=configuration.cluster_id, servers=names)

@@ -25,9 +25,9 @@ from coordd.messages.join import (
     decode_meeting,
     encode_greeting,
 )
-from coordd.server.bootstrap.participant import FoundingTalk
-from coordd.server.deps import Ports
-from coordd.server.listeners import Doors
+from coordd.server.bootstrap.participant import BootstrapTalk
+from coordd.server.deps import Deps
+from coordd.server.listeners import Listeners
 from coordd.server.requests.operator import Operator
 from coordd.server.rpc.replies import error_body
 from coordd.settings.formats import split_seed
@@ -37,7 +37,7 @@ from coordd.transport.security import KeyPair
 _MESSAGES, _BYTES = 64, 1024 * 1024
 """Most messages and bytes that are taken in one turn."""
 _SAY_SECONDS = 1.0
-_MOST_CALLED = 32
+_MAX_CALLED = 32
 """Greatest number of servers that are called at the same time."""
 _ANSWER_SECONDS = 3.0
 _TELL_AFTER, _TELL_AGAIN = 5.0, 60.0
@@ -61,10 +61,10 @@ class Meeting:
 
     def __init__(
         self,
-        ports: Ports,
-        doors: Doors,
+        deps: Deps,
+        doors: Listeners,
         pair: KeyPair,
-        talk: FoundingTalk,
+        talk: BootstrapTalk,
         operator: Operator,
         *,
         here: Callable[[], Here],
@@ -83,16 +83,16 @@ class Meeting:
         self._secret = doors.secret
         self._pair = pair
         self._proof = self._secret.prove(pair.public)
-        seeds = map(split_seed, ports.settings.seeds)
-        self._seeds = [(other, address) for other, address in seeds if other != ports.settings.name]
-        self._resolver = ports.resolver
+        seeds = map(split_seed, deps.settings.seeds)
+        self._seeds = [(other, address) for other, address in seeds if other != deps.settings.name]
+        self._resolver = deps.resolver
         self._context = doors.context
         self._talk = talk
         self._operator = operator
         self._here = here
         self._greeted = greeted
         self._told = told
-        self._log = ports.log
+        self._log = deps.log
         self._calls: dict[str, _Call] = {}
         """Open calls by numeric address."""
         self._faults: dict[str, str] = {}
@@ -179,7 +179,7 @@ class Meeting:
                 self._faults[seed] = fault
         for address in [known for known, call in self._calls.items() if wanted.get(known) != (call.name, call.seed)]:
             self._calls.pop(address).connection.close()
-        for address, (name, seed) in list(wanted.items())[:_MOST_CALLED]:
+        for address, (name, seed) in list(wanted.items())[:_MAX_CALLED]:
             if address not in self._calls:
                 try:
                     connection = Connection.to_server(self._context, address, self._secret.pair.public, self._pair)

@@ -25,7 +25,7 @@ from coordd.messages.bootstrap import (
     Wanted,
 )
 from coordd.server.bootstrap import protocol
-from coordd.storage.bootstrap import FoundingRecord
+from coordd.storage.bootstrap import BootstrapRecord
 from coordd.types import Configuration, Member, server_name
 
 ToSay: TypeAlias = list[tuple[str, FoundingQuestion]]
@@ -35,7 +35,7 @@ _FOUNDER = ""
 """Key in `obstacles` for the server that asks, which may claim to be the founder under any name."""
 
 
-class FoundingTalk:
+class BootstrapTalk:
     """What one server has promised, asked and heard while a cluster is founded."""
 
     def __init__(
@@ -44,8 +44,8 @@ class FoundingTalk:
         me: Member,
         cluster_name: str,
         names: Sequence[str],
-        record: FoundingRecord,
-        write: Callable[[FoundingRecord], None],
+        record: BootstrapRecord,
+        write: Callable[[BootstrapRecord], None],
         cluster_id: Callable[[], str],
         draw_id: Callable[[], str] = lambda: uuid.uuid4().hex,
     ) -> None:
@@ -165,8 +165,12 @@ class FoundingTalk:
 
     def _is_to_be_told(self, answer: Belongs) -> bool:
         """Return whether this server is in the other's cluster without knowing it."""
-        founded = answer.configuration
-        return self._record.configuration is None and founded is not None and founded.member(self._me.id) is not None
+        bootstrapped = answer.configuration
+        return (
+            self._record.configuration is None
+            and bootstrapped is not None
+            and bootstrapped.member(self._me.id) is not None
+        )
 
     def _conclude(self) -> None:
         if not self._asking or self._telling is not None:
@@ -243,7 +247,7 @@ class FoundingTalk:
                 return Overtaken(self._record.promised, self._me.id)
         return Belongs(message.ballot, self._me.id, cluster_id, own)
 
-    def _keep(self, record: FoundingRecord) -> None:
+    def _keep(self, record: BootstrapRecord) -> None:
         """Write a changed record to the disk. A promise counts only once it is there."""
         if record != self._record:
             self._write(record)

@@ -34,18 +34,18 @@ from collections.abc import Callable, Collection, Mapping
 from msgspec.structs import replace
 
 from coordd.messages.bootstrap import Ballot, Belongs, Free, Overtaken
-from coordd.storage.bootstrap import FoundingRecord
+from coordd.storage.bootstrap import BootstrapRecord
 from coordd.types import Configuration, Member, ServerId
 
 
-def ask(record: FoundingRecord, founder: ServerId, heard: Ballot) -> FoundingRecord:
+def ask(record: BootstrapRecord, founder: ServerId, heard: Ballot) -> BootstrapRecord:
     """Promise the founder to a new ballot, higher than any that it has used or `heard` of."""
     return replace(record, promised=(max(record.promised[0], heard[0]) + 1, founder))
 
 
 def answer(
-    record: FoundingRecord, me: Member, cluster_id: str, ballot: Ballot
-) -> tuple[FoundingRecord, Free | Belongs | Overtaken]:
+    record: BootstrapRecord, me: Member, cluster_id: str, ballot: Ballot
+) -> tuple[BootstrapRecord, Free | Belongs | Overtaken]:
     """Answer `Ask`. The returned record must be on disk before the answer is sent. `cluster_id` is
     the cluster that this server belongs to, perhaps only by the word of a leader, or ""."""
     if cluster_id:
@@ -56,7 +56,7 @@ def answer(
 
 
 def conclude(
-    record: FoundingRecord,
+    record: BootstrapRecord,
     me: Member,
     answers: Mapping[str, Free | Belongs],
     others: Collection[str],
@@ -68,9 +68,9 @@ def conclude(
     anybody, unless it is that of a cluster without this founder."""
     own = record.configuration
     members = [a for a in answers.values() if isinstance(a, Belongs)]
-    elsewhere = [a for a in members if own is None or a.cluster_id != own.cluster_id]
-    if elsewhere:
-        return None if own else next((a.configuration for a in elsewhere if a.configuration), None)
+    remote = [a for a in members if own is None or a.cluster_id != own.cluster_id]
+    if remote:
+        return None if own else next((a.configuration for a in remote if a.configuration), None)
     if not all(name in answers for name in others):
         return None
     if own is not None:
@@ -79,7 +79,7 @@ def conclude(
     return found(tuple(sorted(free, key=lambda member: member.id)))
 
 
-def act(record: FoundingRecord, me: ServerId, ballot: Ballot, configuration: Configuration) -> FoundingRecord | None:
+def act(record: BootstrapRecord, me: ServerId, ballot: Ballot, configuration: Configuration) -> BootstrapRecord | None:
     """Return the record of a server that acts on this configuration, or None if it must not."""
     own = record.configuration
     if ballot != record.promised or configuration.member(me) is None or (own is not None and own != configuration):

@@ -14,15 +14,15 @@ from statistics import median_low
 import msgspec
 
 from coordd.messages.peer import Heartbeat, HeartbeatResponse, RaftMessage
-from coordd.raft.output import Fact
-from coordd.server.runtime.metrics import Observed
+from coordd.raft.output import LogEvent
+from coordd.server.runtime.metrics import ServerMetrics
 from coordd.types import ServerId
 
-MOST_SECONDS = 5.0
+MAX_SECONDS = 5.0
 """Difference of clocks from which on there is a warning. It includes the time that a message takes."""
 _ANSWERS = 16
 """Number of kept answers of each server. Only the fastest counts, as others may be delayed."""
-_LEAST_ANSWERS = 4
+_MIN_ANSWERS = 4
 """Number of answers that a new leader needs from each server before it judges clocks."""
 
 
@@ -30,7 +30,7 @@ class Clocks:
     """The differences between the clocks of the servers, as one server knows them."""
 
     def __init__(
-        self, observed: Observed, report: Callable[[Fact], None], wall: Callable[[], float] = time.time
+        self, observed: ServerMetrics, report: Callable[[LogEvent], None], wall: Callable[[], float] = time.time
     ) -> None:
         self._observed = observed
         self._report = report
@@ -63,15 +63,15 @@ class Clocks:
     def ahead_of_others(self, server: ServerId) -> float | None:
         """Return by how many seconds a server's clock is ahead of most others, or None if that is
         not known. Small differences count as 0."""
-        if not self._answers or any(len(answers) < _LEAST_ANSWERS for answers in self._answers.values()):
+        if not self._answers or any(len(answers) < _MIN_ANSWERS for answers in self._answers.values()):
             return None
         clocks = {peer: max(answers) for peer, answers in self._answers.items()}
         ahead = clocks.get(server, 0.0) - median_low([0.0, *clocks.values()])
-        return ahead if abs(ahead) >= MOST_SECONDS else 0.0
+        return ahead if abs(ahead) >= MAX_SECONDS else 0.0
 
     def _judge(self, ahead: float | None) -> None:
         if ahead is None:
             return
         before, self._observed.clock_ahead_seconds = self._observed.clock_ahead_seconds, ahead
         if bool(ahead) is not bool(before):
-            self._report(Fact("clock is wrong" if ahead else "clock is right again", {"ahead_s": round(ahead, 1)}))
+            self._report(LogEvent("clock is wrong" if ahead else "clock is right again", {"ahead_s": round(ahead, 1)}))

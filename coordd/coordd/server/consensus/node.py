@@ -24,15 +24,15 @@ from coordd.errors import CoorddError, DamagedError, DiskFullError, InvariantErr
 from coordd.internal_errors import Faults
 from coordd.messages.peer import HeartbeatResponse, InstallSnapshot, RaftMessage
 from coordd.raft import events
-from coordd.raft.output import Fact, Output, ProposalAnswer, ReadReady, Refusal
+from coordd.raft.output import LogEvent, Output, ProposalAnswer, ReadReady, Refusal
 from coordd.server.consensus.clock_skew import Clocks
 from coordd.server.consensus.disk_space import StateSpace, quorum_has_space, successor, without_space
 from coordd.server.consensus.replay import Replay
 from coordd.server.consensus.role import Role, Staleness
-from coordd.server.deps import AppliedBatch, Ports
+from coordd.server.deps import AppliedBatch, Deps
 from coordd.server.runtime.metrics import SLOW_WRITE_SECONDS
 from coordd.server.runtime.time_slices import begin_slice, until
-from coordd.server.snapshots.resync import Refill, others_of
+from coordd.server.snapshots.resync import Resync, others_of
 from coordd.server.snapshots.transfer import Snapshots
 from coordd.state.machine import Machine
 from coordd.storage.failures import RESTORE
@@ -55,16 +55,16 @@ from coordd.types import Base, Index, ServerId, SnapshotMeta, Term
 class Node(Role):
     """One server's consensus and state, without its clients."""
 
-    def __init__(self, ports: Ports, machine: Machine, snapshots: Snapshots) -> None:
-        self.raft = raft = ports.raft
+    def __init__(self, deps: Deps, machine: Machine, snapshots: Snapshots) -> None:
+        self.raft = raft = deps.raft
         self.machine = machine
-        self.observed = ports.observed
-        self.reserve = ports.reserve
-        self._clock = ports.clock
-        self.clocks = Clocks(ports.observed, lambda fact: self.on_fact(fact), ports.wall)
+        self.observed = deps.server_metrics
+        self.reserve = deps.reserve
+        self._clock = deps.clock
+        self.clocks = Clocks(deps.server_metrics, lambda fact: self.on_fact(fact), deps.wall)
         self._staleness = Staleness()
-        self._writer = ports.writer
-        self._links = ports.links
+        self._writer = deps.writer
+        self._links = deps.links
         self._snapshots = snapshots
         self._submitted = 0
         """Sequence number of the newest write that was handed to the writer."""
@@ -72,15 +72,15 @@ class Node(Role):
         self._after_persist: deque[tuple[int, list[RaftMessage]]] = deque()
         """Messages that wait for a write, by its sequence number, in ascending order."""
         self._installing: SnapshotMeta | None = None
-        self.refill = Refill(raft.replica, ports.links, snapshots, ports.writer)
+        self.refill = Resync(raft.replica, deps.links, snapshots, deps.writer)
         self._compacting = False
-        self._replay = Replay(raft.replica, ports.writer)
+        self._replay = Replay(raft.replica, deps.writer)
         self._lost: set[ServerId] = set()
         """Peers to whom a message was dropped since the last call of `look_at_links`."""
         self._unreachable: frozenset[ServerId] = frozenset()
         self._log_full = False
         self._space = StateSpace(self._meet_full_disk)
-        self._faults = Faults("server", lambda facts: self.on_fact(Fact("request failed", {**facts})))
+        self._faults = Faults("server", lambda facts: self.on_fact(LogEvent("request failed", {**facts})))
         self.committed: Index = 0
         """Index up to which entries may be applied."""
         self.next_deadline = 0.0
@@ -92,7 +92,7 @@ class Node(Role):
         self.on_leadership: Callable[[], None] = lambda: None
         self.on_progress: Callable[[], None] = lambda: None
         """Called regularly while one entry takes seconds to apply. It must not use this node."""
-        self.on_fact = ports.on_fact
+        self.on_fact = deps.on_event
         self.on_machine: Callable[[], None] = lambda: None
         """Called after the state was replaced by a snapshot, or lost."""
 
@@ -193,7 +193,7 @@ class Node(Role):
 
     def _meet_full_disk(self, error: DiskFullError) -> None:
         self.reserve.give_up()
-        self.on_fact(Fact("disk full", {"error": str(error)}))
+        self.on_fact(LogEvent("disk full", {"error": str(error)}))
 
     def propose(self, entries: list[bytes], now: float) -> ProposalAnswer:
         """Propose commands of clients, and return the core's answer. While `lacks_space` is true,
@@ -209,7 +209,7 @@ class Node(Role):
         """Ask for a read index. `on_reads` is called with it, possibly before this method returns."""
         self._step(events.ReadRequested(read), now)
 
-    def found(self, event: events.Founded, now: float) -> ProposalAnswer:
+    def found(self, event: events.Bootstrapped, now: float) -> ProposalAnswer:
         """Found a new cluster by writing its entry 1."""
         return self._step(event, now).change or Refusal.HAS_LOG
 
@@ -366,7 +366,7 @@ class Node(Role):
 
     def _tell_lost(self, reason: str, now: float) -> None:
         self.observed.states_lost += 1
-        self.on_fact(Fact("state lost", {"reason": reason, "base": self.raft.replica.log.base_index}))
+        self.on_fact(LogEvent("state lost", {"reason": reason, "base": self.raft.replica.log.base_index}))
         self._step(events.StateLost(), now)
 
     # --- what must be done --------------------------------------------------------------------------------------------
@@ -440,9 +440,9 @@ class Node(Role):
         while self._after_persist and self._after_persist[0][0] <= self._persisted:
             self._send(self._after_persist.popleft()[1], term)
 
-    def _send(self, messages: list[RaftMessage], least_term: Term = 0) -> None:
+    def _send(self, messages: list[RaftMessage], min_term: Term = 0) -> None:
         for message in messages:
-            if message.term < least_term:
+            if message.term < min_term:
                 continue
             if isinstance(message, HeartbeatResponse) and self.disk_full:
                 message = without_space(message)

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 
 from coordd.raft.core import Raft
-from coordd.server.snapshots.resync import Refill
+from coordd.server.snapshots.resync import Resync
 from coordd.state.machine import Machine
 from coordd.types import Configuration, Index, Member, SnapshotMeta
 
@@ -40,7 +40,7 @@ class Role:
 
     raft: Raft
     machine: Machine
-    refill: Refill
+    refill: Resync
     _staleness: Staleness
     _clock: Callable[[], float]
     _installing: SnapshotMeta | None

@@ -11,7 +11,7 @@ from coordd.messages.keyspace import SetHistory
 from coordd.messages.levels import level_of
 from coordd.server.consensus.node import Node
 from coordd.server.groups.settings import GroupSettings
-from coordd.server.rpc.delegated_acl import ToldRights
+from coordd.server.rpc.delegated_acl import DelegatedAcl
 from coordd.server.rpc.replies import Waiter
 
 _PAUSE_SECONDS = 1.0
@@ -28,7 +28,7 @@ class Belonging:
         node: Node,
         settings: GroupSettings,
         propose: Callable[[Command, Waiter, float], None],
-        told: ToldRights,
+        told: DelegatedAcl,
     ) -> None:
         first = settings.first_cluster
         servers = tuple(ServerElsewhere(one.address, one.public_key) for one in first.servers)

@@ -3,7 +3,7 @@
 from coordd.server.settings import ServerSettings
 from coordd.settings.config import NAME, PUBLIC_KEY, SERVER_ADDRESS, setting, table
 
-FOLDER = "groups"
+DIRECTORY = "groups"
 """The folder of all groups' servers, in the data folder of the server beside them."""
 
 

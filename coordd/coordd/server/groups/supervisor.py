@@ -27,15 +27,15 @@ from coordd.processes.children import how_ended, toml_lines
 from coordd.processes.file_access import exists, is_file
 from coordd.resolver.hosts import means_all
 from coordd.server.consensus.node import Node
-from coordd.server.deps import Ports
-from coordd.server.groups.settings import FOLDER
+from coordd.server.deps import Deps
+from coordd.server.groups.settings import DIRECTORY
 from coordd.server.runtime.child_process import LONGEST_PAUSE_SECONDS, Process, Restarts, start_child
-from coordd.server.runtime.worker_thread import Helper
+from coordd.server.runtime.worker_thread import WorkerThread
 from coordd.server.settings import ServerSettings
 from coordd.settings.config import describe
 from coordd.state.groups import address_of
 from coordd.state.schema import GroupRow
-from coordd.storage.files import prepare_folder, write_durably
+from coordd.storage.files import prepare_directory, write_durably
 from coordd.transport.pipe import Pipe
 from coordd.transport.security import KeyPair, key_file_text
 from coordd.types import Member
@@ -58,7 +58,7 @@ class Plan(NamedTuple):
     """Whether the group was reached already. It is not founded a second time then."""
 
     @property
-    def folder(self) -> str:
+    def directory(self) -> str:
         """Return the name of the group's folder. A group that is added again gets another one."""
         return f"{self.group.name}-{self.group.create_index}"
 
@@ -122,9 +122,9 @@ def settings_of(plan: Plan, own: ServerSettings) -> dict[str, Any]:
 def _table(settings: Any) -> dict[str, Any]:
     """Return a table of settings as a file has it. What this server has reduced below the least
     value for a file, the child reduces by itself."""
-    least = {row.key: row.setting.least for row in describe(type(settings)) if row.setting.least is not None}
+    minimum = {row.key: row.setting.minimum for row in describe(type(settings)) if row.setting.minimum is not None}
     return {
-        key: max(value, least[key]) if key in least else value
+        key: max(value, minimum[key]) if key in minimum else value
         for key, value in asdict(settings).items()
         if value is not None
     }
@@ -145,15 +145,15 @@ class Child(NamedTuple):
     process: Process
 
 
-def start_server(folder: Path, plan: Plan, own: ServerSettings, pair: KeyPair) -> Child:
+def start_server(directory: Path, plan: Plan, own: ServerSettings, pair: KeyPair) -> Child:
     """Write the files of a group's server, and start it. Raises: StorageError, OSError."""
-    prepare_folder(folder.parent)
-    prepare_folder(folder)
-    if not exists(folder / "server.key"):
-        write_durably(folder / "server.key", key_file_text(pair).encode())
-    write_durably(folder / "secret", sha256(f"coordd group {plan.group.secret}".encode()).hexdigest().encode())
-    write_durably(folder / "server.toml", "\n".join(toml_lines(settings_of(plan, own))).encode())
-    end, process = start_child("coordd.server.group_main", "--config", str(folder / "server.toml"))
+    prepare_directory(directory.parent)
+    prepare_directory(directory)
+    if not exists(directory / "server.key"):
+        write_durably(directory / "server.key", key_file_text(pair).encode())
+    write_durably(directory / "secret", sha256(f"coordd group {plan.group.secret}".encode()).hexdigest().encode())
+    write_durably(directory / "server.toml", "\n".join(toml_lines(settings_of(plan, own))).encode())
+    end, process = start_child("coordd.server.group_main", "--config", str(directory / "server.toml"))
     return Child(Pipe(end), process)
 
 
@@ -165,7 +165,7 @@ Watch: TypeAlias = Callable[[Pipe, bool], None]
 
 
 class Start(Protocol):
-    def __call__(self, folder: Path, plan: Plan) -> Child: ...
+    def __call__(self, directory: Path, plan: Plan) -> Child: ...
 
 
 class _Server:
@@ -206,30 +206,30 @@ class Groups:
     def __init__(
         self,
         node: Node,
-        ports: Ports,
+        deps: Deps,
         *,
         wake: Callable[[], None],
         start: Start,
-        tell_rights: Callable[[Request, Callable[[ReplyBody], None], float], None],
+        tell_permissions: Callable[[Request, Callable[[ReplyBody], None], float], None],
     ) -> None:
         """Create it without a process.
 
         - `wake` makes the loop call `turn`.
-        - `tell_rights` answers the request of a group's server (`Api`).
+        - `tell_permissions` answers the request of a group's server (`Api`).
         """
         self._node = node
-        self._folder = folder = ports.settings.data_dir / FOLDER
-        self._links = ports.links
-        self._log = ports.log
+        self._directory = directory = deps.settings.data_dir / DIRECTORY
+        self._links = deps.links
+        self._log = deps.log
         self._start = start
-        self._watch = ports.watch
-        self._tell_rights = tell_rights
-        self._helper = Helper("groups", wake)
+        self._watch = deps.watch
+        self._tell_permissions = tell_permissions
+        self._helper = WorkerThread("groups", wake)
         self.servers: dict[str, _Server] = {}
         """By folder. Empty in a cluster without groups."""
         self._missed: dict[str, float] = {}
         """Since when the state lacks the group of a folder."""
-        self._left: set[str] = {one.name for one in folder.iterdir()} if exists(folder) else set()
+        self._left: set[str] = {one.name for one in directory.iterdir()} if exists(directory) else set()
         """Folders that an earlier process has left."""
         self._followed: tuple[object, ...] = ()
         """What the servers follow from, as of the last look."""
@@ -246,7 +246,7 @@ class Groups:
                 continue
             for frame in pipe.receive():
                 request = decode_request(frame)
-                self._tell_rights(request, partial(_reply, pipe, request.id), now)
+                self._tell_permissions(request, partial(_reply, pipe, request.id), now)
             if pipe.ended:
                 self._watch(pipe, False)
 
@@ -257,10 +257,10 @@ class Groups:
             return
         if self._node.has_state:
             self._follow(now)
-        for folder, server in self.servers.items():
+        for directory, server in self.servers.items():
             if server.child is not None and server.child.pipe.unsent:
                 server.child.pipe.flush()
-            self._look_after(folder, server, now)
+            self._look_after(directory, server, now)
 
     def stop(self, now: float) -> None:
         """Tell all children to end, because this server does."""
@@ -293,40 +293,40 @@ class Groups:
         known = {row.name: row.cluster_id for row, _ in machine.datacenters()}
         plans = [Plan(row, voters, self._links.cluster_id, bool(known.get(row.name))) for row in machine.groups()]
         for plan in plans if voters else ():
-            self._missed.pop(plan.folder, None)
-            self._left.discard(plan.folder)
-            server = self.servers.setdefault(plan.folder, _Server(plan, self._watch))
+            self._missed.pop(plan.directory, None)
+            self._left.discard(plan.directory)
+            server = self.servers.setdefault(plan.directory, _Server(plan, self._watch))
             if not server.agrees(plan):
                 server.end(now)
             server.plan = plan
-        wanted = {plan.folder for plan in plans}
-        for folder in (self.servers.keys() | self._left) - wanted:
-            self._remove(folder, now)
+        wanted = {plan.directory for plan in plans}
+        for directory in (self.servers.keys() | self._left) - wanted:
+            self._remove(directory, now)
 
-    def _remove(self, folder: str, now: float) -> None:
+    def _remove(self, directory: str, now: float) -> None:
         """End and delete what belongs to no group, once that is certain."""
-        missed, age = self._missed.setdefault(folder, now), self._node.age(now)
+        missed, age = self._missed.setdefault(directory, now), self._node.age(now)
         if age is None or now - age < missed:
             return
-        server = self.servers.get(folder)
+        server = self.servers.get(directory)
         if server is not None and server.runs:
             server.end(now)
             return
-        self.servers.pop(folder, None)
-        self._left.discard(folder)
-        del self._missed[folder]
-        self._log.info("group removed", folder=folder)
-        self._helper.run(partial(shutil.rmtree, self._folder / folder), lambda done: None, self._not_deleted)
+        self.servers.pop(directory, None)
+        self._left.discard(directory)
+        del self._missed[directory]
+        self._log.info("group removed", folder=directory)
+        self._helper.run(partial(shutil.rmtree, self._directory / directory), lambda done: None, self._not_deleted)
 
     def _not_deleted(self, error: Exception) -> None:
         self._log.warning("the folder of a removed group can't be deleted", reason=str(error))
 
-    def _look_after(self, folder: str, server: _Server, now: float) -> None:
+    def _look_after(self, directory: str, server: _Server, now: float) -> None:
         if server.starting:
             return
         if server.child is None:
-            if folder not in self._missed and server.restarts.are_due(now):
-                self._begin(folder, server, now)
+            if directory not in self._missed and server.restarts.are_due(now):
+                self._begin(directory, server, now)
             return
         status = server.child.process.poll()
         if status is None:
@@ -340,7 +340,7 @@ class Groups:
             self._lost(server, f"it has ended with {how_ended(status)}", now)
         server.child = server.kill_at = None
 
-    def _begin(self, folder: str, server: _Server, now: float) -> None:
+    def _begin(self, directory: str, server: _Server, now: float) -> None:
         plan = server.plan
 
         def started(child: Child) -> None:
@@ -354,7 +354,7 @@ class Groups:
             self._lost(server, f"it can't be started: {error}", now)
 
         server.starting = True
-        self._helper.run(partial(self._start, self._folder / folder, plan), started, failed)
+        self._helper.run(partial(self._start, self._directory / directory, plan), started, failed)
 
     def _lost(self, server: _Server, reason: str, now: float) -> None:
         self._log.warning(

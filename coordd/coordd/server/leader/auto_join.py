@@ -24,21 +24,21 @@ from typing import NamedTuple
 from coordd.errors import BusyError, InvalidError, RequestError
 from coordd.messages.bootstrap import Here
 from coordd.messages.client import AddServerRequest, Error, ReplyBody
-from coordd.raft.output import Fact
+from coordd.raft.output import LogEvent
 from coordd.server.consensus.node import Node
 from coordd.server.leader.autopilot import Server
 from coordd.server.leader.server_health import HealthWatch
 from coordd.server.members.bootstrap_advice import add_peer, has_other_data
 from coordd.server.members.server_discovery import misses_leader
 from coordd.server.peers.key_rotation import keys_of
-from coordd.server.rpc.validation import demand_newcomer
+from coordd.server.rpc.validation import require_newcomer
 from coordd.types import Member, ServerId, server_name
 
 SILENT_SECONDS = 10.0
 """How long an earlier life must be silent before it is replaced. A restart takes less."""
 _UNHEALTHY_SECONDS = 1.0
 """How long a voter may be silent, or its disk full, and still count as healthy."""
-_MOST_SERVERS = 32
+_MAX_SERVERS = 32
 """Number of members from which on the leader admits no new names by itself."""
 
 
@@ -93,7 +93,7 @@ def _obstacle(name: str, earlier: Sequence[Server], cluster: Membership) -> str:
         return "the other healthy voters are no majority"
     if any(one.joining and one not in earlier and one.silent < SILENT_SECONDS for one in cluster.servers):
         return "another server is about to become a voter"
-    if not earlier and len(cluster.servers) >= _MOST_SERVERS:
+    if not earlier and len(cluster.servers) >= _MAX_SERVERS:
         return f"the cluster has {len(cluster.servers)} servers"
     return ""
 
@@ -128,7 +128,7 @@ def most_are_lost(voters: Iterable[ServerId], greeted: Iterable[Here]) -> str:
     )
 
 
-_MOST_GREETINGS = 16
+_MAX_GREETINGS = 16
 """Greatest number of remembered servers, by name."""
 _FORGET_SECONDS = 10.0
 """After this silence a server has found its cluster, or is gone."""
@@ -163,11 +163,11 @@ class Admissions:
         """Note a server that hears no leader. Returns why it is not admitted, or ""."""
         name, new = here.member.name, here.member
         try:  # operators may copy these texts into a command
-            demand_newcomer(AddServerRequest(name, new.raft_address, new.client_address, new.public_key))
+            require_newcomer(AddServerRequest(name, new.raft_address, new.client_address, new.public_key))
         except InvalidError as error:
             return error.text
         known = self._unheard.keys() | self._greeted.keys()
-        if name in known or len(known) < _MOST_GREETINGS:
+        if name in known or len(known) < _MAX_GREETINGS:
             self._unheard[name] = here
         return self._reasons.get(name, "")
 
@@ -225,4 +225,4 @@ class Admissions:
         self._reasons[name] = reason
         if reason not in self._logged:
             self._logged[reason] = now
-            self._node.on_fact(Fact("server not admitted", {"server": name, "reason": reason}))
+            self._node.on_fact(LogEvent("server not admitted", {"server": name, "reason": reason}))

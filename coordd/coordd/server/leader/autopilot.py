@@ -33,9 +33,9 @@ from coordd.types import ServerId, server_name
 
 REPLACED_SECONDS, DEAD_SECONDS = 60.0, 3 * 86_400.0
 """Seconds of silence after which a voter is removed if another has joined since, and any server."""
-LEAST_SILENCE = 5.0
+MIN_SILENCE = 5.0
 """Least seconds of silence before a standby replaces a voter, whatever the settings say."""
-_LEAST_VOTERS = 3
+_MIN_VOTERS = 3
 
 
 class Server(NamedTuple):
@@ -113,7 +113,7 @@ def _replace_dead(
     voters: Sequence[Server], standbys: Sequence[Server], ready: Sequence[Server], stable: float
 ) -> Iterator[Advice]:
     """Advise on voters that are dead or have a full disk, if there are standbys."""
-    limit = max(LEAST_SILENCE, stable)
+    limit = max(MIN_SILENCE, stable)
     for one in voters:
         useless = max(one.silent, one.full)
         if one.stable or useless < 1 or not standbys:
@@ -146,12 +146,12 @@ def _remove_voters(voters: Sequence[Server], settings: Autopilot) -> Iterator[Ad
     if not dead:
         return
     others = [one for one in voters if one not in dead]
-    least = max(_LEAST_VOTERS, settings.min_quorum)
+    minimum = max(_MIN_VOTERS, settings.min_quorum)
     said = f"{dead[0].name} has been silent for {span(dead[0].silent)}"
     if not settings.cleanup_dead_servers:
         yield Advice(f"{said} and stays: CleanupDeadServers is off")
-    elif len(others) < least:
-        yield Advice(f"{said} and stays: there would be {len(others)} healthy voters, and {least} must be left")
+    elif len(others) < minimum:
+        yield Advice(f"{said} and stays: there would be {len(others)} healthy voters, and {minimum} must be left")
     elif not all(_is_stable(one, settings) for one in others):
         yield Advice(
             f"{said} and stays until all others have been healthy for {span(settings.stabilization_ms / 1000)}"
@@ -164,7 +164,7 @@ def _wait_for_days(voters: Sequence[Server], standbys: Sequence[Server], setting
     """Tell the operator of a cluster without standbys when a silent voter will be removed."""
     for one in voters:
         due = REPLACED_SECONDS if one.followed else DEAD_SECONDS
-        if LEAST_SILENCE <= one.silent < due and not standbys and settings.cleanup_dead_servers:
+        if MIN_SILENCE <= one.silent < due and not standbys and settings.cleanup_dead_servers:
             after = f"after {span(due)}" + ("" if one.followed else ", or a minute after another voter has joined")
             yield Advice(f"{one.name} has been silent for {span(one.silent)}: it is removed {after}")
 

@@ -28,9 +28,15 @@ from coordd.messages.command import (
 from coordd.messages.event import FireEvent
 from coordd.messages.levels import level_of
 from coordd.messages.validation import NAME_LENGTH
-from coordd.raft.output import Fact
+from coordd.raft.output import LogEvent
 from coordd.server.consensus.node import Node
-from coordd.server.leader.expiry import BeatTimers, ClientTimers, CriticalServiceTimers, RestoreLeftovers, SessionTimers
+from coordd.server.leader.expiry import (
+    ClientTimers,
+    CriticalServiceTimers,
+    HeartbeatTimers,
+    RestoreLeftovers,
+    SessionTimers,
+)
 from coordd.server.leader.state_time import Calendar, StateTime
 from coordd.server.leader.token_quotas import EventShares, Shares
 from coordd.server.members.feature_levels import Levels
@@ -38,7 +44,7 @@ from coordd.server.settings import ClientSettings, ServerSettings
 from coordd.state.topics import Topic
 from coordd.types import Index, Term, server_name
 
-_BEATS_PER_SECOND = 500
+_HEARTBEATS_PER_SECOND = 500
 """Heartbeats that the servers should get in one second. With more nodes they come less often."""
 _CLIENT_LOOKS = 8
 """How often the list of registered clients is read within their expiry time."""
@@ -78,10 +84,10 @@ class LeaderDuties:
         self._calendar = Calendar()
         self._sessions = SessionTimers(0)
         self._clients = ClientTimers(0, [], clients.expiry_s, 0.0)
-        self._beats = BeatTimers(0, {}, clients.beat_timeout_ms / 1000, clients.reap_after_s, 0.0)
+        self._heartbeats = HeartbeatTimers(0, {}, clients.heartbeat_timeout_ms / 1000, clients.reap_after_s, 0.0)
         self._client_shares: Shares[int] = Shares(node.machine.clients.room[1], "clients")
         self._session_shares: Shares[str] = Shares(node.machine.sessions_room[1], "sessions")
-        self._event_shares = EventShares(node.machine.most_events)
+        self._event_shares = EventShares(node.machine.max_events)
         self._critical = CriticalServiceTimers()
         self._leftovers = RestoreLeftovers()
         self._nodes_changed = False
@@ -100,7 +106,10 @@ class LeaderDuties:
 
     def use(self, settings: ClientSettings) -> None:
         self._settings = settings
-        self._beats.timeout, self._beats.reap_after = settings.beat_timeout_ms / 1000, settings.reap_after_s
+        self._heartbeats.timeout, self._heartbeats.reap_after = (
+            settings.heartbeat_timeout_ms / 1000,
+            settings.reap_after_s,
+        )
 
     # --- following the node -------------------------------------------------------------------------------------------
 
@@ -125,17 +134,17 @@ class LeaderDuties:
         if not self._term or not self._node.ready:
             return
         if now - self._ticked_at > _STOOD_STILL_SECONDS:
-            self._beats.stood_still(now)
+            self._heartbeats.stood_still(now)
         self._ticked_at = now
         self._follow_slowly(now)
-        timed = (self._sessions.due(now), self._beats.due(now), self._clients.due(now), self._levels.due())
+        timed = (self._sessions.due(now), self._heartbeats.due(now), self._clients.due(now), self._levels.due())
         leftovers = self._leftovers.due(self._node.machine.restore_leftovers(), now)
         for command in (
             *timed,
             leftovers,
             self._first_admission(),
             self._announcement(now, wall),
-            *self._beats.reap(now),
+            *self._heartbeats.reap(now),
             *self._critical.due(now),
         ):
             if command is not None:
@@ -152,8 +161,8 @@ class LeaderDuties:
         self._sessions.sync(machine.sessions_alive(), now)
         self._session_shares.begin(machine.session_owners())
         self._clients = ClientTimers(term, machine.clients_alive(), self._settings.expiry_s, now)
-        timeout, reap_after = self._settings.beat_timeout_ms / 1000, self._settings.reap_after_s
-        self._beats = BeatTimers(term, machine.nodes_alive(), timeout, reap_after, now)
+        timeout, reap_after = self._settings.heartbeat_timeout_ms / 1000, self._settings.reap_after_s
+        self._heartbeats = HeartbeatTimers(term, machine.nodes_alive(), timeout, reap_after, now)
         self._critical = CriticalServiceTimers()
         self._leftovers = RestoreLeftovers()
         self._nodes_changed = False
@@ -199,12 +208,12 @@ class LeaderDuties:
 
     def _follow_slowly(self, now: float) -> None:
         """Follow changes that require reading many rows and may be noticed late."""
-        rested = now - self._nodes_read_at >= self._beats.count / _NODES_PER_SECOND
-        if rested and (self._nodes_changed or self._beats.in_doubt(now)):
+        rested = now - self._nodes_read_at >= self._heartbeats.count / _NODES_PER_SECOND
+        if rested and (self._nodes_changed or self._heartbeats.in_doubt(now)):
             self._nodes_changed, self._nodes_read_at = False, now
-            self._beats.sync(self._node.machine.nodes_alive(), now)
-        registered, most = self._node.machine.clients.room
-        crowded = registered > _CROWDED_SHARE * most
+            self._heartbeats.sync(self._node.machine.nodes_alive(), now)
+        registered, maximum = self._node.machine.clients.room
+        crowded = registered > _CROWDED_SHARE * maximum
         self._clients.expiry = min(self._settings.expiry_s, _CROWDED_EXPIRY_SECONDS if crowded else math.inf)
         if now - self._clients_read_at >= self._clients.expiry / _CLIENT_LOOKS:
             self._clients_read_at = now
@@ -229,7 +238,7 @@ class LeaderDuties:
             case ExpireClients():
                 self._clients.refused(command)
             case SetNodeStatus():
-                self._beats.refused(command)
+                self._heartbeats.refused(command)
             case RaiseFeatureLevel():
                 self._levels.refused()
             case SetAutopilot():
@@ -237,7 +246,7 @@ class LeaderDuties:
             case NoteLeader():
                 self._announced = 0, 0
             case Deregister(service_id=""):
-                self._beats.reap_refused(command)
+                self._heartbeats.reap_refused(command)
             case _:
                 pass
 
@@ -257,7 +266,7 @@ class LeaderDuties:
         machine, known = self._node.machine, self._calendar.lag
         time = self._calendar.over(self.state_time(now, wall), now, self._clocks_show(wall))
         if self._calendar.lag and not known:
-            self._node.on_fact(Fact("time of the cluster is wrong", {"behind_s": round(self._calendar.lag)}))
+            self._node.on_fact(LogEvent("time of the cluster is wrong", {"behind_s": round(self._calendar.lag)}))
         if self._tokens_changed:
             self._tokens_changed = False
             self._token_expires = next((time for time, _, _ in machine.token_expiry(1)), None)
@@ -318,19 +327,19 @@ class LeaderDuties:
         if sessions:
             self._session_shares.take(sessions, accessor, machine.sessions_room[0])
 
-    def beat(self, node: str, now: float) -> None:
+    def heartbeat(self, node: str, now: float) -> None:
         if self._term:
-            self._beats.heard(node, now)
+            self._heartbeats.heard(node, now)
 
     def registered(self, node: str, now: float) -> None:
         """Note that this node is being registered, so that it is not removed from the catalog now."""
-        self._beats.registered(node, now)
+        self._heartbeats.registered(node, now)
 
-    def beat_interval_ms(self) -> int:
+    def heartbeat_interval_ms(self) -> int:
         """Return how long agents should wait between heartbeats."""
-        least = self._settings.beat_interval_ms
-        wanted = max(least, 1000 * self._beats.count / _BEATS_PER_SECOND)
-        return int(min(wanted, max(least, self._settings.beat_timeout_ms / 3)))
+        minimum = self._settings.heartbeat_interval_ms
+        wanted = max(minimum, 1000 * self._heartbeats.count / _HEARTBEATS_PER_SECOND)
+        return int(min(wanted, max(minimum, self._settings.heartbeat_timeout_ms / 3)))
 
     def renew(self, session: str, now: float) -> int | None:
         """Renew a session: see `SessionTimers`. Raises: BusyError after `holders_lose_early`."""

@@ -19,7 +19,7 @@ from coordd.state.locks.sessions import SessionAlive
 from coordd.state.services.health import CriticalService
 from coordd.types import Index, Term
 
-_MOST_AT_ONCE = 1000
+_MAX_AT_ONCE = 1000
 """Most sessions, clients or nodes in one command."""
 _LONG_AGO = float("-inf")
 
@@ -49,7 +49,7 @@ class SessionTimers:
                 self._expiring.discard(session.id)
                 self._deadline.pop(session.id, None)
                 self._set(session.id, now)
-        if len(self._queue) > 2 * len(self._alive) + _MOST_AT_ONCE:
+        if len(self._queue) > 2 * len(self._alive) + _MAX_AT_ONCE:
             self._queue = [(deadline, id) for id, deadline in self._deadline.items() if id not in self._expiring]
             heapq.heapify(self._queue)
 
@@ -71,7 +71,7 @@ class SessionTimers:
     def due(self, now: float) -> ExpireSessions | None:
         """Return the command that ends the sessions whose time is over."""
         ended: list[tuple[str, Index]] = []
-        while self._queue and self._queue[0][0] <= now and len(ended) < _MOST_AT_ONCE:
+        while self._queue and self._queue[0][0] <= now and len(ended) < _MAX_AT_ONCE:
             _, session = heapq.heappop(self._queue)
             known = self._alive.get(session)
             if known is None or session in self._expiring:
@@ -128,9 +128,9 @@ class ClientTimers:
 
     def due(self, now: float) -> ExpireClients | None:
         """Return the command that ends silent registrations."""
-        silent, self._left = self._left[:_MOST_AT_ONCE], self._left[_MOST_AT_ONCE:]
+        silent, self._left = self._left[:_MAX_AT_ONCE], self._left[_MAX_AT_ONCE:]
         for client, heard in self._heard.items():
-            if now - heard < self.expiry or len(silent) >= _MOST_AT_ONCE:
+            if now - heard < self.expiry or len(silent) >= _MAX_AT_ONCE:
                 break
             silent.append(client)
         for client in silent:
@@ -141,7 +141,7 @@ class ClientTimers:
         self._heard = dict.fromkeys(command.clients, _LONG_AGO) | self._heard
 
 
-class BeatTimers:
+class HeartbeatTimers:
     """Nodes and the heartbeats of their agents. Only changes of `serfHealth` and the removal of
     dead nodes get into the log."""
 
@@ -194,14 +194,14 @@ class BeatTimers:
         """Return the command that changes `serfHealth` of nodes that fell silent or came back."""
         flips: list[NodeStatus] = []
         for node, heard in list(self._heard.items()):
-            if now - heard < self.timeout or len(flips) == _MOST_AT_ONCE:
+            if now - heard < self.timeout or len(flips) == _MAX_AT_ONCE:
                 break
             del self._heard[node]
             if self._passing.get(node):
                 self._silent[node] = now
                 flips.append(self._flip(node, False, now))
         for node in self._heard:
-            if node in self._passing and not self._passing[node] and len(flips) < _MOST_AT_ONCE:
+            if node in self._passing and not self._passing[node] and len(flips) < _MAX_AT_ONCE:
                 flips.append(self._flip(node, True, now))
         return SetNodeStatus(self._term, tuple(flips)) if flips else None
 
@@ -228,7 +228,7 @@ class BeatTimers:
 
     def reap(self, now: float) -> list[Deregister]:
         """Return the commands that remove nodes after a long silence, each node once."""
-        ended = [node for node, since in self._silent.items() if now - since >= self.reap_after][:_MOST_AT_ONCE]
+        ended = [node for node, since in self._silent.items() if now - since >= self.reap_after][:_MAX_AT_ONCE]
         for node in ended:
             del self._silent[node]
         return [Deregister(node) for node in ended]
@@ -241,7 +241,7 @@ class BeatTimers:
         return len(self._passing)
 
 
-LEAST_S = 60.0
+MIN_S = 60.0
 """Least time before a service is deregistered. Agents use the same."""
 
 
@@ -273,7 +273,7 @@ class CriticalServiceTimers:
         ]
 
     def _ended(self, now: float) -> list[CriticalService]:
-        return [one for one, since in self._since.items() if now - since >= max(LEAST_S, one.after_s)]
+        return [one for one, since in self._since.items() if now - since >= max(MIN_S, one.after_s)]
 
 
 ABANDONED_SECONDS = 600.0

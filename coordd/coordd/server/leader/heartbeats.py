@@ -11,7 +11,7 @@ from coordd.messages.client import AgentBeat
 from coordd.messages.coordinate import ORIGIN, moved
 from coordd.messages.peer import Beats
 from coordd.server.consensus.node import Node
-from coordd.server.deps import Ports
+from coordd.server.deps import Deps
 from coordd.server.leader.duties import LeaderDuties
 from coordd.types import ServerId
 
@@ -24,23 +24,23 @@ class Position:
         self._me = me
         self._uniform = Random(me).uniform  # noqa: S311  a direction, no secret
 
-    def heard(self, beat: AgentBeat) -> None:
-        if beat.coordinate is not None and beat.measured_server == self._me:
-            self.coordinate = moved(self.coordinate, beat.coordinate, beat.round_trip_us / 1e6, self._uniform)
+    def heard(self, heartbeat: AgentBeat) -> None:
+        if heartbeat.coordinate is not None and heartbeat.measured_server == self._me:
+            self.coordinate = moved(self.coordinate, heartbeat.coordinate, heartbeat.round_trip_us / 1e6, self._uniform)
 
 
 _MOST = 16_384
 """Most nodes in one message."""
 
 
-class BeatRelay:
+class HeartbeatRelay:
     """The heartbeats that one server passes on."""
 
-    def __init__(self, node: Node, ports: Ports, duties: LeaderDuties) -> None:
+    def __init__(self, node: Node, deps: Deps, duties: LeaderDuties) -> None:
         self._node = node
         self._duties = duties
-        self._send = ports.links.send
-        self._clock = ports.clock
+        self._send = deps.links.send
+        self._clock = deps.clock
         self._nodes: set[str] = set()
         self._cut_off = False
         """Whether the last message could not be sent."""
@@ -48,7 +48,7 @@ class BeatRelay:
     def heard(self, node: str) -> None:
         """Note a heartbeat of this node's agent. Raises: NoLeaderError."""
         if self._node.leading:
-            self._duties.beat(node, self._clock())
+            self._duties.heartbeat(node, self._clock())
         elif self._node.raft.replica.leader is None:
             raise NoLeaderError("this server knows no leader to tell that the agent lives: ask another server")
         elif len(self._nodes) < _MOST:
@@ -58,10 +58,10 @@ class BeatRelay:
                     "this server can't reach the leader to tell that the agent lives: ask another server"
                 )
 
-    def taken(self, beats: Beats, now: float) -> None:
+    def taken(self, heartbeats: Beats, now: float) -> None:
         """Handle heartbeats that another server has passed on to this leader."""
-        for node in beats.nodes:
-            self._duties.beat(node, now)
+        for node in heartbeats.nodes:
+            self._duties.heartbeat(node, now)
 
     def turn(self) -> None:
         """Send the collected heartbeats to the leader. To be called about ten times a second."""

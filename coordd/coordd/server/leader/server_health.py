@@ -14,7 +14,7 @@ from coordd.messages.autopilot import Autopilot, AutopilotInfo, GetAutopilot
 from coordd.messages.client import ClusterHealth, ServerHealth
 from coordd.messages.diagnosis import troubles_of
 from coordd.server.consensus.node import Node
-from coordd.server.leader.autopilot import LEAST_SILENCE, REPLACED_SECONDS, Advice, Server, advise
+from coordd.server.leader.autopilot import MIN_SILENCE, REPLACED_SECONDS, Advice, Server, advise
 from coordd.server.members.feature_levels import Levels
 from coordd.types import Index, Member, ServerId, Term
 
@@ -50,7 +50,7 @@ class HealthWatch:
 
     def turn(self, now: float) -> None:
         """Update the health of all servers. To be called about ten times a second."""
-        if now - self._turned_at >= LEAST_SILENCE:
+        if now - self._turned_at >= MIN_SILENCE:
             self._awake_since = now
         self._turned_at = now
         replica = self._node.raft.replica
@@ -99,20 +99,20 @@ class HealthWatch:
         """Yield the problems of each member that this leader knows of."""
         node = self._node
         for member in node.members:
-            figures: dict[str, int | float | bool] = {
+            metrics: dict[str, int | float | bool] = {
                 "disk_full": self._seen(member, now).full,
                 "clock_ahead_seconds": node.clocks.ahead_of_others(member.id) or 0.0,
             }
             if member.id == node.raft.replica.me:
                 observed = node.observed
-                figures |= {
+                metrics |= {
                     "disk_lacks_bytes": observed.disk_lacks_bytes,
                     "entries_forgotten": observed.entries_forgotten,
                     "disk_slow_seconds": observed.disk_slow_seconds,
                 }
             elif node.raft.replica.leading and (progress := node.raft.replica.leading.peers.get(member.id)):
-                figures["entries_forgotten"] = progress.forgotten
-            yield from troubles_of(member.name, figures)
+                metrics["entries_forgotten"] = progress.forgotten
+            yield from troubles_of(member.name, metrics)
 
     def advice(self, now: float) -> list[Advice]:
         """Return autopilot's advice, or nothing while this server does not lead."""

@@ -35,8 +35,8 @@ class StateTime:
         passed = int((now - self._since) * 1e9)
         self._since = now
         behind = int(wall * 1e9) - (self._last + passed)
-        most = int(passed * _SLEW)
-        self._last += passed + max(-most, min(most, behind))
+        maximum = int(passed * _SLEW)
+        self._last += passed + max(-maximum, min(maximum, behind))
         return self._last
 
 

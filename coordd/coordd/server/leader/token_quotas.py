@@ -23,8 +23,8 @@ T = TypeVar("T", int, str)
 class Shares(Generic[T]):
     """Places in a table of the state, each taken under an ID."""
 
-    def __init__(self, most: int, what: str) -> None:
-        self._places = Places(most, what)
+    def __init__(self, maximum: int, what: str) -> None:
+        self._places = Places(maximum, what)
         self._owners: dict[T, str] = {}
         """The accessor of the token that took each place, by ID."""
 
@@ -58,10 +58,10 @@ class Shares(Generic[T]):
 
 
 class EventShares:
-    """Shares of the last `most` events: one token must not replace them all unread."""
+    """Shares of the last `maximum` events: one token must not replace them all unread."""
 
-    def __init__(self, most: int) -> None:
-        self._most = most
+    def __init__(self, maximum: int) -> None:
+        self._maximum = maximum
         self._fired: deque[tuple[float, str]] = deque()
         """Time of each recent event, and the accessor of its token."""
         self._counts: Counter[str] = Counter()
@@ -71,7 +71,7 @@ class EventShares:
         while self._fired and self._fired[0][0] <= now - _EVENT_SECONDS:
             self._counts[self._fired.popleft()[1]] -= 1
         self._counts += Counter()  # removes the tokens whose count is 0
-        if self._counts[accessor] >= _OF_TOKEN.part * self._most:
+        if self._counts[accessor] >= _OF_TOKEN.part * self._maximum:
             raise BusyError(f"{self._counts[accessor]} events in {_EVENT_SECONDS:g} s are all that one token may fire")
         self._fired.append((now, accessor))
         self._counts[accessor] += 1

@@ -31,12 +31,12 @@ from functools import partial
 from coordd.errors import BusyError, DamagedError, DiskFullError
 from coordd.raft.snapshots import streamed_behind
 from coordd.server.consensus.node import Node
-from coordd.server.deps import Ports
+from coordd.server.deps import Deps
 from coordd.state.file.checkpoint import checkpoint_file, log_bytes, owed_bytes, shrink_wal
 from coordd.storage import vacuum
 from coordd.types import Index
 
-_MOST_PASSES = 5
+_MAX_PASSES = 5
 _PAUSE_SECONDS = 5.0
 """Pause after a checkpoint that lacked space, and between attempts to free some."""
 _COMMIT_SECONDS = 1.0
@@ -46,7 +46,7 @@ _MARKS = 16
 _MUCH_ENTRIES, _MUCH_BYTES = 500, 4 * 1024 * 1024
 """Applied entries, and their bytes, after which the WAL is written out. Each entry changes some
 pages of 4 KiB, and the WAL contains whole pages."""
-_LEAST_OWED = 1024 * 1024
+_MIN_OWED = 1024 * 1024
 _WAL_LIMITS = 4
 """Size that the state's WAL may keep, in multiples of `wal_limit_bytes`."""
 
@@ -54,16 +54,16 @@ _WAL_LIMITS = 4
 class Compaction:
     """The checkpoints of one server, and the cuts of its log."""
 
-    def __init__(self, node: Node, ports: Ports, snapshots: Callable[[], list[Index]]) -> None:
+    def __init__(self, node: Node, deps: Deps, snapshots: Callable[[], list[Index]]) -> None:
         """Create the compaction. `snapshots` returns the indexes of those in use."""
         self._node = node
-        self._helper = ports.helper
-        self._flusher = ports.flusher
-        self._store = ports.files
-        self._raft = raft = ports.settings.raft
-        self._storage = ports.settings.storage
+        self._helper = deps.worker
+        self._flusher = deps.flusher
+        self._store = deps.files
+        self._raft = raft = deps.settings.raft
+        self._storage = deps.settings.storage
         self._snapshots = snapshots
-        self._report = ports.report
+        self._report = deps.report
         self._state_file: str | None = None
         """Name of the state file in use, "" without a state, None before the start."""
         self._running = False
@@ -71,13 +71,13 @@ class Compaction:
         """Number of passes beside commits in the present checkpoint."""
         self._seen: Index = node.machine.applied
         """Index up to which committed changes may already be in the file."""
-        self._clock = ports.clock
+        self._clock = deps.clock
         self._last_at = self._clock()
         self._last_index: Index = node.machine.applied
         self._in_file: Index = 0
         """Index up to which the state's file is known to hold everything without its WAL."""
         self._not_before = self._shrink_at = 0.0
-        self._least_unused = 0
+        self._min_unused = 0
         """Unused bytes of the state from which on its end may be dropped: see `vacuum.drop_end`."""
         self._looked_at: Index = 0
         """Applied index when the log's length was last judged."""
@@ -85,7 +85,7 @@ class Compaction:
         """Bytes of the entries that were applied since then."""
         self._half_bytes = raft.compact_after_bytes // 2
         reserve = node.reserve.size
-        self._most_owed = max(reserve // 2, _LEAST_OWED) if reserve else raft.compact_after_bytes
+        self._max_owed = max(reserve // 2, _MIN_OWED) if reserve else raft.compact_after_bytes
         """Most bytes by which the state's file may still have to grow. On a full disk the reserve
         must have room for them."""
         self._wal_limit = self._wal_kept = _WAL_LIMITS * self._storage.wal_limit_bytes
@@ -173,7 +173,7 @@ class Compaction:
     def _move_some(self) -> None:
         """Begin the next pass of a checkpoint. Everything applied must be committed."""
         little = self._passes > 0 and not self._is_much_since(self._pass_at)
-        if little or self._passes == _MOST_PASSES or self._node.machine.applied <= self._seen:
+        if little or self._passes == _MAX_PASSES or self._node.machine.applied <= self._seen:
             self._move(self._moved, last=True)
             return
         self._passes += 1
@@ -276,16 +276,16 @@ class Compaction:
             if is_more_due:
                 self._shrink_at = 0.0
 
-        def dropped(least: int) -> None:
-            self._least_unused = least
-            ended(least == 0)
+        def dropped(minimum: int) -> None:
+            self._min_unused = minimum
+            ended(minimum == 0)
 
         if fits:
-            self._least_unused = 0
+            self._min_unused = 0
             self._flusher.run(lambda: vacuum.shrink(path), ended, partial(self._failed, name))
         else:
-            least = self._least_unused
-            self._flusher.run(lambda: vacuum.drop_end(path, least), dropped, partial(self._failed, name))
+            minimum = self._min_unused
+            self._flusher.run(lambda: vacuum.drop_end(path, minimum), dropped, partial(self._failed, name))
 
     def _position(self) -> tuple[Index, int]:
         return self._node.machine.applied, self._all_bytes
@@ -320,7 +320,7 @@ class Compaction:
 
     def _owes_much(self) -> bool:
         machine = self._node.machine
-        return owed_bytes(machine) >= self._most_owed or log_bytes(machine) >= self._wal_kept + self._most_owed
+        return owed_bytes(machine) >= self._max_owed or log_bytes(machine) >= self._wal_kept + self._max_owed
 
     def _log_is_long(self) -> bool:
         new = self._node.machine.applied - self._looked_at
@@ -364,8 +364,8 @@ class Compaction:
         first, before = self._marks[0]
         entry_bytes = (self._all_bytes - before) / max(applied - first, 1)
         state_bytes = self._store.path(self._node.state_file).stat().st_size
-        most = (max(state_bytes, self._raft.compact_after_bytes) - self._half_bytes) / max(entry_bytes, 1.0)
-        return [index for index in self._needed(now) if index >= applied - int(most)]
+        maximum = (max(state_bytes, self._raft.compact_after_bytes) - self._half_bytes) / max(entry_bytes, 1.0)
+        return [index for index in self._needed(now) if index >= applied - int(maximum)]
 
     def _failed(self, name: str, error: Exception) -> None:
         """Handle an error of a checkpoint. Without disk space or descriptors it is tried again

@@ -14,7 +14,7 @@ this server would go on to give wrong answers.
 
 from coordd.errors import CoorddError
 from coordd.server.consensus.node import Node
-from coordd.server.deps import Ports
+from coordd.server.deps import Deps
 from coordd.server.runtime.time_slices import begin_slice
 from coordd.state.file.scrub import Inspection, Scrub
 from coordd.storage.snapshot_store import SOURCE_WAL_LIMIT_BYTES, wal_bytes
@@ -33,13 +33,13 @@ _REST = 9
 class Scrubbing:
     """The regular scrubs of one server's state."""
 
-    def __init__(self, node: Node, ports: Ports) -> None:
+    def __init__(self, node: Node, deps: Deps) -> None:
         self._node = node
-        self._helper = ports.helper
-        self._path = ports.files.path
-        self._interval = ports.settings.storage.scrub_interval_s
-        self._report = ports.report
-        self._clock = ports.clock
+        self._helper = deps.worker
+        self._path = deps.files.path
+        self._interval = deps.settings.storage.scrub_interval_s
+        self._report = deps.report
+        self._clock = deps.clock
         self._inspection: Inspection | None = None
         self._scrub: Scrub | None = None
         self._state_file = ""

@@ -11,7 +11,7 @@ from enum import StrEnum
 from coordd.messages.peer import StateDigest
 from coordd.raft.quorum import has_quorum
 from coordd.server.consensus.node import Node
-from coordd.server.deps import AppliedBatch, Ports
+from coordd.server.deps import AppliedBatch, Deps
 from coordd.server.maintenance.compaction import Compaction
 from coordd.server.maintenance.scrubbing import Scrubbing
 from coordd.state.schema import SCHEMA_VERSION
@@ -100,21 +100,21 @@ _DIGEST_BYTES = 16
 class StateMaintenance:
     """The maintenance of one server's state. It is created before the node starts."""
 
-    def __init__(self, node: Node, ports: Ports, snapshots: Callable[[], list[Index]]) -> None:
+    def __init__(self, node: Node, deps: Deps, snapshots: Callable[[], list[Index]]) -> None:
         """Create the maintenance. `Compaction` explains `snapshots`."""
-        self._me = ports.me
+        self._me = deps.me
         self._node = node
-        self._ports = ports
-        self._every = ports.settings.storage.compare_every_entries
+        self._deps = deps
+        self._every = deps.settings.storage.compare_every_entries
         self._state_file = node.state_file
         replica = node.raft.replica
         self._comparison = Comparison(self._me, lambda holds: has_quorum(replica.voter_sets, holds))
-        self.compaction = Compaction(node, ports, snapshots)
-        self.scrubbing = Scrubbing(node, ports)
+        self.compaction = Compaction(node, deps, snapshots)
+        self.scrubbing = Scrubbing(node, deps)
 
-    def entries_at_once(self, most: int) -> int:
+    def entries_at_once(self, maximum: int) -> int:
         """Return how many entries to apply, up to where digests are compared."""
-        return min(most, self._every - self._node.machine.applied % self._every)
+        return min(maximum, self._every - self._node.machine.applied % self._every)
 
     def applied(self, batch: AppliedBatch, now: float) -> None:
         self.compaction.applied(batch.size)
@@ -126,7 +126,7 @@ class StateMaintenance:
         """Continue scrubbing. To be called once a turn of the loop. Raises: DamagedError if the
         state is damaged and no other server can help."""
         self.scrubbing.turn(now)
-        self._ports.observed.scrubs = self.scrubbing.done
+        self._deps.server_metrics.scrubs = self.scrubbing.done
 
     def tick(self, now: float) -> None:
         self.compaction.turn(now)
@@ -141,8 +141,8 @@ class StateMaintenance:
         self._comparison.keep_only(members | {me})
         digest = self._node.machine.digest.to_bytes(_DIGEST_BYTES, "big")
         for peer in sorted(members - {me}):
-            self._ports.links.send(StateDigest(me, peer, index, _KIND, digest))
-        self._ports.observed.digests_compared += 1
+            self._deps.links.send(StateDigest(me, peer, index, _KIND, digest))
+        self._deps.server_metrics.digests_compared += 1
         self._judge(self._comparison.note(me, index, digest), index, now)
 
     def _follow_state(self) -> None:
@@ -162,7 +162,7 @@ class StateMaintenance:
     def _judge(self, verdict: Verdict | None, index: Index, now: float) -> None:
         if verdict is None:
             return
-        self._ports.observed.digests_differed += 1
-        self._ports.log.error("states differ", index=index, verdict=verdict.value)
+        self._deps.server_metrics.digests_differed += 1
+        self._deps.log.error("states differ", index=index, verdict=verdict.value)
         if verdict is Verdict.WRONG:
             self._node.lose_state(verdict.value, now)

@@ -120,15 +120,15 @@ class Levels:
 
     # --- what must wait -----------------------------------------------------------------------------------------------
 
-    def demand(self, command: Command) -> None:
+    def require(self, command: Command) -> None:
         """Check that all servers can apply this command. Raises: ConflictError with the names of
         the servers that are too old, BusyError if the level is about to rise."""
         # At the highest level all servers know every command.
         if self._node.machine.feature_level < levels.SUPPORTED:
-            self.demand_level(levels.level_of(command), type(command).__name__)
+            self.require_level(levels.level_of(command), type(command).__name__)
 
-    def demand_level(self, needed: int, what: str) -> None:
-        """Check that the cluster has reached a level. Raises as `demand`."""
+    def require_level(self, needed: int, what: str) -> None:
+        """Check that the cluster has reached a level. Raises as `require`."""
         active = self._node.machine.feature_level
         if needed <= active:
             return
@@ -140,7 +140,7 @@ class Levels:
             raise BusyError(f"{what} and is about to be raised: try again")
         raise ConflictError(f"{what}: not until every server has been upgraded: {', '.join(behind)}")
 
-    def demand_of_newcomer(self, key: str) -> None:
+    def require_of_newcomer(self, key: str) -> None:
         """Check that the server with this key can be added. Raises: ConflictError if it supports
         too low a level, or has the data of another cluster."""
         hello, configuration = self._hellos.get(key), self._node.configuration

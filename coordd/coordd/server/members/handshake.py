@@ -18,7 +18,7 @@ from coordd.messages.peer import Hello
 from coordd.raft.replica import Replica
 from coordd.resolver.hosts import means_all
 from coordd.server.consensus.node import Node
-from coordd.server.deps import Ports
+from coordd.server.deps import Deps
 from coordd.server.members.feature_levels import Levels
 from coordd.server.members.server_discovery import ServerDiscovery, misses_leader
 from coordd.server.settings import ServerSettings
@@ -52,14 +52,14 @@ def silent(replica: Replica, now: float) -> list[ServerId]:
 class Handshake:
     """Sends and receives the hellos of one server."""
 
-    def __init__(self, node: Node, ports: Ports, levels: Levels, discovery: ServerDiscovery) -> None:
-        self._me = ports.hello
+    def __init__(self, node: Node, deps: Deps, levels: Levels, discovery: ServerDiscovery) -> None:
+        self._me = deps.hello
         self._node = node
-        self._links = ports.links
-        self._roster = ports.roster
+        self._links = deps.links
+        self._roster = deps.roster
         self._levels = levels
         self._discovery = discovery
-        self._log = ports.log
+        self._log = deps.log
         self._now = self._greet_at = 0.0
         self._told_strange: set[str] = set()
         """Keys of servers of another cluster, each logged once. Only accepted keys get this far."""

@@ -16,7 +16,7 @@ from coordd.processes.file_access import exists
 from coordd.server.peers.key_rotation import keys_of
 from coordd.server.settings import ServerSettings
 from coordd.storage.examine import DATABASE
-from coordd.storage.files import prepare_folder, write_durably
+from coordd.storage.files import prepare_directory, write_durably
 from coordd.transport.security import KeyPair, generate, is_there, key_file_text, load_key_file
 from coordd.types import Configuration, Member, ServerId
 
@@ -45,7 +45,7 @@ def own_key_pair(settings: ServerSettings) -> KeyPair:
     path = settings.key_file
     if settings.has_secret and not is_there(path) and not exists(settings.data_dir / DATABASE):
         if path.parent == settings.data_dir:
-            prepare_folder(settings.data_dir)
+            prepare_directory(settings.data_dir)
         write_durably(path, key_file_text(generate()).encode())
     return load_key_file(path)
 

@@ -23,9 +23,9 @@ from coordd.messages.client import PROTOCOL_VERSION, Request, Servers, ServersRe
 from coordd.messages.codec import decode_reply, encode_request
 from coordd.raft.replica import Replica
 from coordd.server.consensus.node import Node
-from coordd.server.deps import Ports
+from coordd.server.deps import Deps
 from coordd.server.members.identity_check import require_key
-from coordd.server.peers.roster import MOST_VOUCHED
+from coordd.server.peers.roster import MAX_VOUCHED
 from coordd.transport.clients import Connection, Context
 from coordd.transport.security import generate
 from coordd.types import Index, Member
@@ -37,7 +37,7 @@ _PAUSE_SECONDS = 2.0
 _ROUNDS_AMONG_MEMBERS = 2
 _SILENT_ROUNDS = 2
 _REPLY_MESSAGES = 16
-_MOST_QUESTIONS = 2 * MOST_VOUCHED
+_MAX_QUESTIONS = 2 * MAX_VOUCHED
 """Greatest number of questions in one round."""
 
 
@@ -59,7 +59,7 @@ def news(told: Servers, cluster_id: str, committed: Index) -> list[Member]:
 def _members_in(told: Servers) -> list[Member]:
     return [
         Member(s.id, s.raft_address, s.client_address, s.public_key, s.voter, next_key=s.next_key or UNSET)
-        for s in told.servers[:MOST_VOUCHED]
+        for s in told.servers[:MAX_VOUCHED]
     ]
 
 
@@ -81,15 +81,15 @@ class _Question:
 class ServerDiscovery:
     """Asks for the cluster's members on behalf of one server."""
 
-    def __init__(self, node: Node, ports: Ports, context: Context) -> None:
+    def __init__(self, node: Node, deps: Deps, context: Context) -> None:
         self._node = node
-        self._links = ports.links
-        self._roster = ports.roster
-        self._resolver = ports.resolver
-        self._settings = ports.settings
-        self._join = ports.settings.member_to_join
+        self._links = deps.links
+        self._roster = deps.roster
+        self._resolver = deps.resolver
+        self._settings = deps.settings
+        self._join = deps.settings.member_to_join
         self._context = context
-        self._log = ports.log
+        self._log = deps.log
         self._rng = random.SystemRandom()
         self._questions: list[_Question] = []
         self._ask_at = 0.0
@@ -99,7 +99,7 @@ class ServerDiscovery:
         """Rounds of questions since a server answered."""
         self._told_at = float("-inf")
         if self._join is not None:
-            ports.resolver.addresses(self._join.address)  # begins to look the name up, for the first round
+            deps.resolver.addresses(self._join.address)  # begins to look the name up, for the first round
 
     def turn(self, now: float) -> None:
         """Ask other servers if it is time, and handle their answers. Raises: ConfigError if the
@@ -117,7 +117,7 @@ class ServerDiscovery:
             return
         self._ask_at = now + _PAUSE_SECONDS * (1 + self._rng.random())
         self._complain()
-        for address, numeric, key in islice(self._ways(), _MOST_QUESTIONS):
+        for address, numeric, key in islice(self._ways(), _MAX_QUESTIONS):
             try:
                 connection = Connection.to_server(self._context, numeric, key, generate())
             except CoorddError as error:

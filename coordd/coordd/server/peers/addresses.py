@@ -20,7 +20,7 @@ from typing import NamedTuple
 from coordd.resolver.hosts import Resolver
 from coordd.settings.formats import with_port
 
-_PATIENCE_SECONDS, _MOST_PATIENCE = 1.0, 3.0
+_PATIENCE_SECONDS, _MAX_PATIENCE = 1.0, 3.0
 """Shortest and longest time for which one place is tried. A handshake may take over a second."""
 _PATIENCE_SHARE = 0.5
 """Time for one place, as a share of the time for which there has been no connection."""
@@ -59,7 +59,7 @@ class _Way:
     def patience(self) -> float:
         """Return for how many seconds to try the present place."""
         away = (self.tried_since or 0.0) - (self.lost_since or 0.0)
-        return min(max(_PATIENCE_SECONDS, _PATIENCE_SHARE * away), _MOST_PATIENCE)
+        return min(max(_PATIENCE_SECONDS, _PATIENCE_SHARE * away), _MAX_PATIENCE)
 
 
 class Ways:

@@ -34,7 +34,7 @@ def under_each_key(member: Member) -> list[Member]:
     return [msgspec.structs.replace(member, public_key=key, next_key=msgspec.UNSET) for key in keys_of(member)]
 
 
-def demand_free(others: Iterable[Member], key: str) -> None:
+def require_free(others: Iterable[Member], key: str) -> None:
     """Raise ConflictError if the key belongs to one of these members."""
     for member in others:
         if key in keys_of(member):
@@ -46,7 +46,7 @@ def announced(members: Iterable[Member], server: ServerId, key: str) -> ChangeKe
     the present one. Raises: ConflictError."""
     by_id = {member.id: member for member in members}
     member = by_id.pop(server)
-    demand_free(by_id.values(), key)
+    require_free(by_id.values(), key)
     return ChangeKey(server, member.public_key, "" if key == member.public_key else key)
 
 

@@ -12,7 +12,7 @@ from coordd.resolver.hosts import Resolver
 from coordd.server.peers.addresses import Ways
 from coordd.server.peers.key_rotation import keys_of
 from coordd.server.peers.roster import Roster
-from coordd.server.runtime.metrics import Observed
+from coordd.server.runtime.metrics import ServerMetrics
 from coordd.server.settings import ServerSettings
 from coordd.settings.formats import split_address, split_seed
 from coordd.settings.host_address import seen_from_outside
@@ -47,7 +47,7 @@ class PeerLinks:
         gate: Gate,
         roster: Roster,
         resolver: Resolver,
-        observed: Observed,
+        observed: ServerMetrics,
         log: Log,
         seeds: Sequence[tuple[str, str]] = (),
         cluster_id: str = "",

@@ -20,7 +20,7 @@ from coordd.server.settings import ServerSettings
 from coordd.settings.config import SERVER_ADDRESS
 from coordd.types import Configuration, Index, Member, ServerId, server_name
 
-MOST_VOUCHED = 32
+MAX_VOUCHED = 32
 """Greatest number of servers that are accepted because others vouch for them."""
 
 
@@ -92,7 +92,7 @@ class Roster:
         told = {member.id: member for member in members}
         older, newer = (self._vouched, told) if index >= self._vouched_index else (told, self._vouched)
         every = [(server, member) for server, member in older.items() if server not in newer] + list(newer.items())
-        self._vouched = dict(every[-MOST_VOUCHED:])
+        self._vouched = dict(every[-MAX_VOUCHED:])
         self._vouched_index = max(index, self._vouched_index)
 
     def vouch_no_more(self) -> None:

@@ -28,7 +28,7 @@ from coordd.errors import (
 from coordd.messages import client as wire
 from coordd.messages.acl_query import Login
 from coordd.messages.archive import FollowLog, SaveRequest
-from coordd.messages.codec import asked_elsewhere, decode_request, request_id
+from coordd.messages.codec import asked_remote, decode_request, request_id
 from coordd.messages.command import (
     DestroySession,
 )
@@ -36,12 +36,12 @@ from coordd.messages.datacenter import Datacenters, DatacentersRequest, Elsewher
 from coordd.messages.prepared_query import PreparedQuery
 from coordd.messages.query import ListSessions, ServiceHealth, Sessions, TokenRules
 from coordd.messages.summary import MEMBER_CHANGES
-from coordd.messages.value_count import MOST_VALUES, has_too_many_values
+from coordd.messages.value_count import MAX_VALUES, has_too_many_values
 from coordd.server.consensus.node import Node
-from coordd.server.deps import Ports
+from coordd.server.deps import Deps
 from coordd.server.gateway import GatewayProcess
 from coordd.server.leader.duties import LeaderDuties
-from coordd.server.leader.heartbeats import BeatRelay, Position
+from coordd.server.leader.heartbeats import HeartbeatRelay, Position
 from coordd.server.requests.audit import open_log
 from coordd.server.requests.backup import Saving
 from coordd.server.requests.operator import Operator
@@ -49,15 +49,15 @@ from coordd.server.requests.quotas import check_lengths, memory_of
 from coordd.server.requests.reads import DOUBT_SECONDS, Reads
 from coordd.server.requests.watches import Watches
 from coordd.server.requests.writes import Writes
-from coordd.server.rpc.delegated_acl import ToldRights
+from coordd.server.rpc.delegated_acl import DelegatedAcl
 from coordd.server.rpc.replies import Waiter, error_body
 from coordd.state.access.permissions import OF_REQUESTS, OPERATOR_READ, nothing
 
 _LONGEST_BUDGET_MS = 3_600_000
-_MOST_RENEWED = 1000
+_MAX_RENEWED = 1000
 """How many sessions may be renewed together with the first one. Each is looked up in the state."""
 _TOO_MANY_VALUES = InvalidError(
-    f"the request holds more than {MOST_VALUES} values, which would hold up everybody else: send it in several parts"
+    f"the request holds more than {MAX_VALUES} values, which would hold up everybody else: send it in several parts"
 )
 _LARGEST_FOR_A_LEADER = 16 * 1024
 """Largest request, in bytes, that waits here for the end of an election."""
@@ -78,30 +78,30 @@ class Api:
     def __init__(
         self,
         node: Node,
-        ports: Ports,
+        deps: Deps,
         writes: Writes,
         reads: Reads,
         watches: Watches,
         duties: LeaderDuties,
         operator: Operator,
-        beats: BeatRelay,
+        heartbeats: HeartbeatRelay,
         gateway: GatewayProcess,
     ) -> None:
         self._node = node
         self._authority = reads.authority
-        self._answers = ports.answers
+        self._answers = deps.answers
         self._writes = writes
         self._reads = reads
         self._watches = watches
         self._duties = duties
         self._operator = operator
-        self._beats = beats
+        self._heartbeats = heartbeats
         self._gateway = gateway
-        self._wall = ports.wall
-        self._audit = open_log(ports.settings.audit)
-        self._source = ports.requests.sender
-        self.saving = Saving(node, ports.settings.data_dir, ports.settings.cluster_name)
-        self._position = Position(ports.me)
+        self._wall = deps.wall
+        self._audit = open_log(deps.settings.audit)
+        self._source = deps.requests.sender
+        self.saving = Saving(node, deps.settings.data_dir, deps.settings.cluster_name)
+        self._position = Position(deps.me)
         self._handlers: dict[type, Callable[[wire.Request, Any, Waiter, float], wire.ReplyBody | None]] = {
             wire.Write: self._write,
             wire.Read: self._read,
@@ -110,12 +110,12 @@ class Api:
             wire.Unsubscribe: self._unsubscribe,
             wire.Keepalive: self._keepalive,
             wire.RenewSession: self._renew_session,
-            wire.AgentBeat: self._agent_beat,
+            wire.AgentBeat: self._agent_heartbeat,
             wire.ServersRequest: self._servers,
             wire.InfoRequest: self._info,
             SaveRequest: self._save,
             Login: self._login,
-            Elsewhere: self._elsewhere,
+            Elsewhere: self._remote,
             DatacentersRequest: self._datacenters,
             **dict.fromkeys(_FOR_OPERATORS, self._operate),
         }
@@ -140,11 +140,13 @@ class Api:
             self._answers.answer(self._with_audit(waiter, request, source), error_body(error))
             return
         if self._authority.told is not None and type(request.body) in _JUDGED:
-            self._await_rights(self._authority.told, request, waiter, size, source)
+            self._await_permissions(self._authority.told, request, waiter, size, source)
         else:
             self._begin(request, waiter, size, source, now)
 
-    def _await_rights(self, told: ToldRights, request: wire.Request, waiter: Waiter, size: int, source: str) -> None:
+    def _await_permissions(
+        self, told: DelegatedAcl, request: wire.Request, waiter: Waiter, size: int, source: str
+    ) -> None:
         """Handle a request of a group as soon as it is known what the token may do."""
 
         def known() -> None:
@@ -166,7 +168,7 @@ class Api:
         if body is not None:
             self._answers.answer(waiter, body)
 
-    def tell_rights(self, request: wire.Request, then: Callable[[wire.ReplyBody], None], now: float) -> None:
+    def tell_permissions(self, request: wire.Request, then: Callable[[wire.ReplyBody], None], now: float) -> None:
         """Answer a group's server on this host, which asks what a token may do, by calling `then`."""
         waiter = Waiter(b"", request.id, now + request.budget_ms / 1000, then=then, token=request.token)
         try:
@@ -209,7 +211,7 @@ class Api:
     def _handle(self, request: wire.Request, waiter: Waiter, now: float) -> wire.ReplyBody | None:
         kind = type(request.body)
         if OF_REQUESTS[kind] is not nothing:  # otherwise no permission is needed
-            self._authority.demand(request.token, request.body)
+            self._authority.require(request.token, request.body)
         return self._handlers[kind](request, request.body, waiter, now)
 
     # --- writes -------------------------------------------------------------------------------------------------------
@@ -233,9 +235,9 @@ class Api:
     def _read(self, request: wire.Request, body: wire.Read, waiter: Waiter, now: float) -> wire.ReplyBody | None:
         if body.consistency == "default":
             self._must_lead()
-        self._authority.demand_state()  # the token is checked when the read is evaluated
+        self._authority.require_state()  # the token is checked when the read is evaluated
         if self._authority.told is not None:  # a denial must be judged again, so it must come now
-            self._authority.demand(request.token, body.query)
+            self._authority.require(request.token, body.query)
         return self._reads.ask(waiter, request.token, body, now)
 
     def _subscribe(self, request: wire.Request, body: wire.Subscribe, waiter: Waiter, now: float) -> None:
@@ -258,7 +260,7 @@ class Api:
 
     # --- other datacenters --------------------------------------------------------------------------------------------
 
-    def _elsewhere(self, request: wire.Request, body: Elsewhere, waiter: Waiter, now: float) -> None:
+    def _remote(self, request: wire.Request, body: Elsewhere, waiter: Waiter, now: float) -> None:
         choice, rules = self._judge_failover(request.token, body) if body.service else (None, None)
         self._gateway.ask(request.token, body, waiter, now, choice, rules)
 
@@ -268,12 +270,12 @@ class Api:
         read the service."""
         machine = self._node.machine
         accessor, authorizer = self._authority.of(token)
-        asked = asked_elsewhere(body) if body.prepared else None
+        asked = asked_remote(body) if body.prepared else None
         if isinstance(asked, wire.Read) and isinstance(asked.query, ServiceHealth):
             query = msgspec.structs.replace(asked.query, service=body.service, prepared=body.prepared)
             if (choice := machine.failing_over(query, body.datacenter, self._authority.date())) is not None:
                 return choice, machine.rules_of(choice.token)
-        authorizer.demand("service", body.service, "read")
+        authorizer.require("service", body.service, "read")
         return None, None if authorizer.unrestricted else machine.rules_of(accessor)
 
     def _datacenters(self, request: wire.Request, body: DatacentersRequest, waiter: Waiter, now: float) -> Datacenters:
@@ -305,10 +307,10 @@ class Api:
             return wire.Ok()
         if not alive:
             raise NotFoundError("no subscription of this connection lives here: subscribe again")
-        self._demand_contact(now)
+        self._require_contact(now)
         return wire.Ok()
 
-    def _demand_contact(self, now: float) -> None:
+    def _require_contact(self, now: float) -> None:
         """Raise NoLeaderError if the state here may be old, or is empty."""
         age = self._node.age(now)
         if age is None or age > _CUT_OFF_SECONDS:
@@ -323,11 +325,11 @@ class Api:
         The next leader gives every session a full TTL from the beginning of its term, and would not
         know of a later promise."""
         self._must_lead()
-        if len(body.others) > _MOST_RENEWED:
-            raise InvalidError(f"at most {_MOST_RENEWED} sessions are renewed together with one")
+        if len(body.others) > _MAX_RENEWED:
+            raise InvalidError(f"at most {_MAX_RENEWED} sessions are renewed together with one")
         asked = body.session, *body.others
         if body.only_look:
-            self._demand_seen(request.token, body.session)
+            self._require_seen(request.token, body.session)
         denied = set(asked) if body.only_look else self._not_renewable(request.token, asked)
 
         def renew(session: str, at: float) -> int | None:
@@ -346,7 +348,7 @@ class Api:
 
         return self._reads.confirm(waiter, renewed, now)
 
-    def _demand_seen(self, token: str, session: str) -> None:
+    def _require_seen(self, token: str, session: str) -> None:
         """Raise NotFoundError if the token may not see this session, or there is none."""
         _, authorizer = self._authority.of(token)
         found = self._node.machine.query(ListSessions(id=session), authorizer).value
@@ -359,27 +361,31 @@ class Api:
         denied: dict[str, DeniedError] = {}
         for session in sessions:
             try:
-                self._authority.demand(token, DestroySession(session))
+                self._authority.require(token, DestroySession(session))
             except DeniedError as error:
                 denied[session] = error
         if denied and (len(denied) == len(set(sessions)) or not self._reads.is_current()):
             raise next(iter(denied.values()))
         return set(denied)
 
-    def _agent_beat(self, request: wire.Request, body: wire.AgentBeat, waiter: Waiter, now: float) -> wire.BeatTaken:
+    def _agent_heartbeat(
+        self, request: wire.Request, body: wire.AgentBeat, waiter: Waiter, now: float
+    ) -> wire.BeatTaken:
         self._watches.heard(waiter.connection, now)
         owned = self._node.machine.lives_for(body.node, body.node_id, body.run)
         if not owned:
             # An old state may lack the agent's registration. The agent would repeat it again and
             # again.
-            self._demand_contact(now)
+            self._require_contact(now)
         if owned is None:
             raise NotFoundError(f"node {body.node} is not registered for this agent: register it again")
         if not owned:
             raise ConflictError(f"node {body.node} belongs to another agent")
-        self._beats.heard(body.node)
+        self._heartbeats.heard(body.node)
         self._position.heard(body)
-        return wire.BeatTaken(self._duties.beat_interval_ms(), self._node.raft.replica.me, self._position.coordinate)
+        return wire.BeatTaken(
+            self._duties.heartbeat_interval_ms(), self._node.raft.replica.me, self._position.coordinate
+        )
 
     # --- about the cluster --------------------------------------------------------------------------------------------
 
@@ -411,5 +417,5 @@ class Api:
 
 def _check_lengths(request: wire.Request, size: int) -> None:
     check_lengths(request.token, request.body, size)
-    if type(request.body) is Elsewhere and (forwarded := asked_elsewhere(request.body)) is not None:
+    if type(request.body) is Elsewhere and (forwarded := asked_remote(request.body)) is not None:
         check_lengths("", forwarded, size)

@@ -16,7 +16,7 @@ from coordd.messages.prepared_query import PutPreparedQuery
 from coordd.messages.query import Query, StepError
 from coordd.server.consensus.node import Node
 from coordd.server.requests.quotas import Standing
-from coordd.server.rpc.delegated_acl import ToldRights
+from coordd.server.rpc.delegated_acl import DelegatedAcl
 from coordd.state.access.permissions import refused_steps
 
 _OF_FIRST_CLUSTER: frozenset[type] = frozenset(
@@ -47,7 +47,7 @@ _OF_FIRST_CLUSTER: frozenset[type] = frozenset(
 class Authority:
     """Checks tokens in the node's present state, or in a group by what was `told`."""
 
-    def __init__(self, node: Node, told: ToldRights | None, wall: Callable[[], float]) -> None:
+    def __init__(self, node: Node, told: DelegatedAcl | None, wall: Callable[[], float]) -> None:
         self._node = node
         self.told = told
         self._wall = wall
@@ -76,13 +76,13 @@ class Authority:
     def of(self, token: str) -> tuple[str, Authorizer]:
         """Return the accessor and the authorizer of a token. Raises: DeniedError if there is no
         such token, NoLeaderError if there is no state to look it up in."""
-        self.demand_state()
+        self.require_state()
         found = self.find(token)
         if found is None:
             raise DeniedError("ACL token not found: it is unknown here, or was deleted")
         return found
 
-    def demand_state(self) -> None:
+    def require_state(self) -> None:
         """Raise NoLeaderError if there is no state in which a token could be looked up."""
         if self._node.refill.lost:
             raise NoLeaderError("this server's state was found damaged and is being replaced: ask another server")
@@ -98,7 +98,7 @@ class Authority:
             return "management"
         return "known" if found is not None and found[0] else "stranger"
 
-    def demand(self, token: str, item: Command | Query | Body) -> tuple[str, Authorizer]:
+    def require(self, token: str, item: Command | Query | Body) -> tuple[str, Authorizer]:
         """Check that a token may do this, and return its accessor and authorizer. Raises:
         DeniedError; in a group also MovedError, if it is for the first cluster, and BusyError."""
         if self.told is not None:
@@ -108,7 +108,7 @@ class Authority:
                 raise MovedError("services, sessions, locks and tokens live in the first cluster: ask its servers")
         accessor, authorizer = self.of(token)
         for permission in self._node.machine.required(item):
-            permission.demand(authorizer)
+            permission.require(authorizer)
         return accessor, authorizer
 
     def refused_steps(self, token: str, transaction: Transaction) -> tuple[StepError, ...]:

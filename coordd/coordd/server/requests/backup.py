@@ -37,10 +37,10 @@ class _Save:
 class Saving:
     """The archives that clients are reading from one server."""
 
-    def __init__(self, node: Node, folder: Path, cluster: str) -> None:
-        """`folder` is the folder with the state files."""
+    def __init__(self, node: Node, directory: Path, cluster: str) -> None:
+        """`directory` is the folder with the state files."""
         self._node = node
-        self._folder = folder
+        self._directory = directory
         self._cluster = cluster
         self._saves: dict[str, _Save] = {}
 
@@ -52,13 +52,13 @@ class Saving:
             raise BusyError("the state is being saved already: try again when that is over")
         if not self._node.commit_state(now) and not stale:
             raise BusyError("there is no space for the state: try again")
-        path = self._folder / self._node.state_file
+        path = self._directory / self._node.state_file
         export = Export(path, self._cluster, whole=whole)
         export.info = replace(export.info, time=export.info.time + lag)
         save = _Save(export, path, now, wal_bytes(path), now, last=export.next())
         name = uuid.uuid4().hex
         self._saves[name] = save
-        return self._portion(name, save)
+        return self._chunk(name, save)
 
     def go_on(self, request: SaveRequest, now: float) -> StatePortion:
         """Return the next portion, or the last one again. Raises: NotFoundError, DamagedError,
@@ -69,9 +69,9 @@ class Saving:
         save.heard = now
         if request.number > save.number:
             save.number, save.last = request.number, save.export.next()
-        return self._portion(request.save, save)
+        return self._chunk(request.save, save)
 
-    def _portion(self, name: str, save: _Save) -> StatePortion:
+    def _chunk(self, name: str, save: _Save) -> StatePortion:
         configuration = self._node.configuration
         cluster_id = configuration.cluster_id if configuration else ""
         return StatePortion(name, save.last, save.export.info, save.export.other, cluster_id)

@@ -15,10 +15,10 @@ from coordd.messages.client import Error, ReadResult, Reply, ReplyBody, Request,
 from coordd.messages.codec import MAX_FRAME_BYTES, encode_reply, encode_value
 from coordd.raft.output import ReadReady, Refusal
 from coordd.server.consensus.node import Node
-from coordd.server.deps import AppliedBatch, Ports
+from coordd.server.deps import AppliedBatch, Deps
 from coordd.server.gateway import GatewayProcess
 from coordd.server.leader.duties import LeaderDuties
-from coordd.server.leader.heartbeats import BeatRelay
+from coordd.server.leader.heartbeats import HeartbeatRelay
 from coordd.server.members.feature_levels import Levels
 from coordd.server.requests.api import Api
 from coordd.server.requests.operator import Operator
@@ -27,7 +27,7 @@ from coordd.server.requests.reads import Reads
 from coordd.server.requests.watches import Watches
 from coordd.server.requests.writes import Writes
 from coordd.server.rpc.replies import Waiter, error_body
-from coordd.server.runtime.metrics import Observed
+from coordd.server.runtime.metrics import ServerMetrics
 from coordd.server.runtime.time_slices import SLICE_SECONDS
 from coordd.server.settings import LimitSettings
 from coordd.state.topics import Topic
@@ -53,7 +53,7 @@ class ClientAnswers:
     """Sends answers through the client socket. Types are compared with `is`, because `isinstance`
     takes ten times as long for a Struct of another type."""
 
-    def __init__(self, socket: ClientSocket, observed: Observed) -> None:
+    def __init__(self, socket: ClientSocket, observed: ServerMetrics) -> None:
         self._socket = socket
         self._observed = observed
         self._last: object = None
@@ -90,23 +90,23 @@ class ClientAnswers:
         return msgspec.structs.replace(body, value=self._encoded)
 
 
-class ClientSide:
+class ClientHandler:
     """Everything in one server that serves clients."""
 
     def __init__(
         self,
         node: Node,
-        ports: Ports,
+        deps: Deps,
         operator: Operator,
-        beats: BeatRelay,
+        heartbeats: HeartbeatRelay,
         duties: LeaderDuties,
         levels: Levels,
     ) -> None:
-        self._socket = ports.requests
+        self._socket = deps.requests
         self._node = node
         self._operator = operator
         self._duties = duties
-        self._wall = ports.wall
+        self._wall = deps.wall
         self._was_leading = self._was_led = False
         self._moved_on: tuple[Index, float] = 0, float("-inf")
         """The applied index, and the last time at which it rose or there was room for more writes."""
@@ -119,15 +119,15 @@ class ClientSide:
         self._looked_for: list[bytes] = []
         """Connections that may be lost. The last ones were chosen at `_looked_at`."""
         self._looked_at = 0.0
-        limits = ports.settings.limits
-        self.proposals = Proposals(ports.answers, limits.pending_writes)
+        limits = deps.settings.limits
+        self.proposals = Proposals(deps.answers, limits.pending_writes)
         self.watches = Watches(limits.watches, limits.watch_idle_ms / 1000, lambda query: node.machine.topics(query))
-        self.reads = Reads(node, ports, self.watches)
+        self.reads = Reads(node, deps, self.watches)
         self.gateway = GatewayProcess(
-            node, ports, lambda *given: self.writes.propose_for(*given), operator.overview.servers
+            node, deps, lambda *given: self.writes.propose_for(*given), operator.overview.servers
         )
-        self.writes = Writes(node, ports, self.proposals, self.reads, duties, levels, self.gateway)
-        self.api = Api(node, ports, self.writes, self.reads, self.watches, duties, operator, beats, self.gateway)
+        self.writes = Writes(node, deps, self.proposals, self.reads, duties, levels, self.gateway)
+        self.api = Api(node, deps, self.writes, self.reads, self.watches, duties, operator, heartbeats, self.gateway)
         node.on_reads = self.reads_ready
         node.on_leadership = self.leadership_changed
         node.on_machine = self.machine_replaced
@@ -135,8 +135,8 @@ class ClientSide:
     def use(self, limits: LimitSettings) -> None:
         """Apply changed limits. Requests that already wait are kept."""
         self.proposals.limit = limits.pending_writes
-        self.watches.places.most, self.watches.idle = limits.watches, limits.watch_idle_ms / 1000
-        self.reads.places.most, self.reads.longest_wait = limits.pending_reads, limits.watch_wait_ms / 1000
+        self.watches.places.maximum, self.watches.idle = limits.watches, limits.watch_idle_ms / 1000
+        self.reads.places.maximum, self.reads.longest_wait = limits.pending_reads, limits.watch_wait_ms / 1000
 
     @property
     def full(self) -> bool:
@@ -165,8 +165,8 @@ class ClientSide:
             if now < end:
                 self.reads.turn(clock)
 
-    def tell_rights(self, request: Request, then: Callable[[ReplyBody], None], now: float) -> None:
-        self.api.tell_rights(request, then, now)
+    def tell_permissions(self, request: Request, then: Callable[[ReplyBody], None], now: float) -> None:
+        self.api.tell_permissions(request, then, now)
         self.awake = True
 
     def reads_ready(self, ready: list[ReadReady]) -> None:

@@ -16,7 +16,7 @@ from coordd.messages.timeline import Timeline
 from coordd.types import Index
 
 _encode = msgspec.msgpack.Encoder().encode
-_MOST_ANSWERS = 16_384
+_MAX_ANSWERS = 16_384
 """Number of remembered answers. A client that waits for a forgotten one gets it unchanged."""
 
 
@@ -36,7 +36,7 @@ class RestrictedIndexes:
         known = entries.pop(key, None)
         if known is None or known[0] != content:
             known = content, max(1, applied)
-            if len(entries) >= _MOST_ANSWERS:
+            if len(entries) >= _MAX_ANSWERS:
                 entries.popitem(last=False)
         entries[key] = known
         return known[1]

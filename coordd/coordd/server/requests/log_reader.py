@@ -11,15 +11,15 @@ from coordd.messages.archive import FollowLog, LogPiece
 from coordd.messages.client import Error, LogRecord, LogRequest, LogTail
 from coordd.messages.entry import COMMAND, decode_command
 from coordd.server.consensus.node import Node
-from coordd.server.deps import Ports
+from coordd.server.deps import Deps
 from coordd.server.leader.duties import LeaderDuties
 from coordd.server.requests.log_text import log_record
 from coordd.server.rpc.replies import Waiter, error_body
 from coordd.storage.writer import LogRead, ReadLog
 from coordd.types import Index, LogSlice, ServerId
 
-_MOST_ENTRIES = 1000
-_MOST_BYTES = 1024 * 1024
+_MAX_ENTRIES = 1000
+_MAX_BYTES = 1024 * 1024
 _OPERATOR, _FOLLOWER, _OLDEST = ServerId("log"), ServerId("follower"), ServerId("oldest")
 """For whom a read of the log was made, in place of a server's name."""
 _OLDEST_BYTES = 64 * 1024
@@ -27,12 +27,12 @@ _LOOK_SECONDS = 1.0
 
 
 class LogReader:
-    def __init__(self, node: Node, ports: Ports, duties: LeaderDuties) -> None:
+    def __init__(self, node: Node, deps: Deps, duties: LeaderDuties) -> None:
         self._node = node
-        self._answers = ports.answers
-        self._submit = ports.writer.submit
-        self._clock = ports.clock
-        self._wall = ports.wall
+        self._answers = deps.answers
+        self._submit = deps.writer.submit
+        self._clock = deps.clock
+        self._wall = deps.wall
         self._duties = duties
         self._number = 0
         self._waiting: dict[int, tuple[Waiter, int, LogPiece | None]] = {}
@@ -50,14 +50,14 @@ class LogReader:
 
     def ask(self, request: LogRequest, waiter: Waiter) -> None:
         log = self._node.raft.replica.log
-        count = max(1, min(request.count, _MOST_ENTRIES))
+        count = max(1, min(request.count, _MAX_ENTRIES))
         first: Index = request.first or max(log.base_index + 1, log.durable - count + 1)
         if first > log.durable:
             self._answers.answer(waiter, LogTail(()))
             return
         self._number += 1
         self._waiting[self._number] = (waiter, count, None)
-        self._submit(ReadLog(_OPERATOR, self._number, max(first, log.base_index + 1), _MOST_BYTES))
+        self._submit(ReadLog(_OPERATOR, self._number, max(first, log.base_index + 1), _MAX_BYTES))
 
     def follow(self, request: FollowLog, waiter: Waiter, cluster: str) -> None:
         """Send the applied entries behind `request.after`. This server must lead. Raises:
@@ -72,12 +72,12 @@ class LogReader:
             self._answers.answer(waiter, reply)
             return
         if request.after + 1 in log:  # still in memory, so no read from the disk is needed
-            piece = log.slice(request.after + 1, _MOST_ENTRIES, _MOST_BYTES, applied)
-            self._answers.answer(waiter, _filled(reply, piece, _MOST_ENTRIES))
+            piece = log.slice(request.after + 1, _MAX_ENTRIES, _MAX_BYTES, applied)
+            self._answers.answer(waiter, _filled(reply, piece, _MAX_ENTRIES))
             return
         self._number += 1
         self._waiting[self._number] = (waiter, applied - request.after, reply)
-        self._submit(ReadLog(_FOLLOWER, self._number, request.after + 1, _MOST_BYTES))
+        self._submit(ReadLog(_FOLLOWER, self._number, request.after + 1, _MAX_BYTES))
 
     def taken(self, read: LogRead) -> bool:
         """Handle a finished read. Returns False if it was not made by this reader."""
@@ -107,7 +107,7 @@ class LogReader:
             self._look_at, self._looked_behind = now + _LOOK_SECONDS, log.base_index
             self._submit(ReadLog(_OLDEST, 0, log.base_index + 1, _OLDEST_BYTES))
 
-    def figures(self) -> dict[str, int | float]:
+    def metrics(self) -> dict[str, int | float]:
         """Return the index at which the log begins, and the age of its first command in seconds, or
         -1 if there is none."""
         age = -1.0 if self._written_at is None else max(0.0, self._wall() - self._written_at)

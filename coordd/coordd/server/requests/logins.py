@@ -15,7 +15,7 @@ from coordd.messages.acl_query import (
     Roles,
 )
 from coordd.messages.query import ListPolicies, Policies
-from coordd.server.rpc.validation import demand_lower_case
+from coordd.server.rpc.validation import require_lower_case
 from coordd.state.access.acl import HASH_BYTES
 from coordd.state.machine import Machine
 
@@ -30,7 +30,7 @@ def login_command(machine: Machine, login: Login, date: int) -> AclSetToken:
         raise ConflictError("access control is off: nobody needs to log in")
     method = _method(machine, login.method)
     who = identity_of(method, login.bearer.decode("ascii", "replace"))
-    _demand_new(machine, login)
+    _require_new(machine, login)
     rules = machine.query(ListBindingRules(), ALLOW_ALL).value
     own = [one for one in rules.rules if one.method == method.name] if isinstance(rules, BindingRules) else []
     given = bound(own, who, login.datacenter)
@@ -56,11 +56,11 @@ def login_command(machine: Machine, login: Login, date: int) -> AclSetToken:
     )
 
 
-def _demand_new(machine: Machine, login: Login) -> None:
+def _require_new(machine: Machine, login: Login) -> None:
     """Check that the token is new: `AclSetToken` without a hash would change an existing one."""
     if len(login.secret_hash) != HASH_BYTES:
         raise InvalidError(f"a token's secret is given by its SHA-256, {HASH_BYTES} bytes")
-    demand_lower_case(login.accessor)
+    require_lower_case(login.accessor)
     if not machine.accessor_is_free(login.accessor):
         raise ConflictError("Provided AccessorID is already in use")
 

@@ -30,10 +30,10 @@ from coordd.messages import client as wire
 from coordd.messages import levels as features
 from coordd.messages.archive import FollowLog
 from coordd.raft.events import AddServer, ChangeRequested, MoveServer, RemoveServers
-from coordd.raft.output import Accepted, Fact, Refusal
+from coordd.raft.output import Accepted, LogEvent, Refusal
 from coordd.resolver.hosts import is_numeric
 from coordd.server.consensus.node import Node
-from coordd.server.deps import Ports
+from coordd.server.deps import Deps
 from coordd.server.leader.auto_join import Admissions
 from coordd.server.leader.server_health import HealthWatch
 from coordd.server.members import address_change
@@ -45,12 +45,12 @@ from coordd.server.requests.log_reader import LogReader
 from coordd.server.requests.proposals import refusal_error
 from coordd.server.requests.status import Overview
 from coordd.server.rpc.replies import Waiter, error_body
-from coordd.server.rpc.validation import demand_address, demand_key, demand_newcomer
+from coordd.server.rpc.validation import require_address, require_key, require_newcomer
 from coordd.settings.formats import split_address
 from coordd.settings.host_address import is_reachable
 from coordd.types import Configuration, Member, ServerId, server_name
 
-_MOST_WAITING = 64
+_MAX_WAITING = 64
 _ANSWER_SECONDS = 5.0
 """Time in which the leader tells a server why it is not admitted."""
 _ADMISSION_SECONDS = 10.0
@@ -80,25 +80,25 @@ class _Until:
 class Operator:
     """Handles operators' requests, and makes the changes of members that the leader decides."""
 
-    def __init__(self, node: Node, ports: Ports, levels: Levels, log: LogReader) -> None:
+    def __init__(self, node: Node, deps: Deps, levels: Levels, log: LogReader) -> None:
         self._refusal: str | None = None
         """Why the leader does not admit this server, "" if it has not answered in time, or None."""
         self._asked_at = math.inf
         """When this server found the cluster and asked to be admitted."""
         self._node = node
-        self._ports = ports
-        self._answers = ports.answers
-        self._roster = ports.roster
-        self._resolver = ports.resolver
-        self._links = ports.links
+        self._deps = deps
+        self._answers = deps.answers
+        self._roster = deps.roster
+        self._resolver = deps.resolver
+        self._links = deps.links
         self._levels = levels
         self._log = log
-        self.overview = Overview(node, ports, levels, log)
+        self.overview = Overview(node, deps, levels, log)
         self._health = HealthWatch(node, levels)
-        self.admissions = Admissions(node, self._health, ports.links.place_of, self._admit)
+        self.admissions = Admissions(node, self._health, deps.links.place_of, self._admit)
         self._adding: list[_Adding] = []
         self._until: list[_Until] = []
-        self.founding_asked = ports.settings.bootstrap
+        self.bootstrap_asked = deps.settings.bootstrap
         self.awaited: Callable[[], list[str]] = list
         """Returns the names of the servers that must say hello before the cluster can be founded."""
         self._founders: list[Waiter] = []
@@ -108,7 +108,7 @@ class Operator:
     def handle(self, body: wire.Body, waiter: Waiter, now: float) -> wire.ReplyBody | None:
         """Handle a request. Returns None if the answer follows later. Raises: RequestError."""
         waiting = len(self._adding) + len(self._until) + self._log.waiting + len(self._founders)
-        if waiting >= _MOST_WAITING:
+        if waiting >= _MAX_WAITING:
             raise BusyError("too many requests of operators wait: try again")
         match body:
             case wire.BootstrapRequest():
@@ -145,7 +145,7 @@ class Operator:
             raise ConflictError("this server is to join a cluster, not to found one: its configuration has [join]")
         if self.knows_cluster:
             raise ConflictError(self.next_step())
-        self.founding_asked = True
+        self.bootstrap_asked = True
         self._founders.append(waiter)
 
     @property
@@ -156,23 +156,23 @@ class Operator:
     def refused(self, reason: str) -> None:
         """Note why the cluster does not admit this server. It is logged if this was a member."""
         if self._node.configuration is not None and reason != self._refusal:
-            self._node.on_fact(Fact("server not admitted", {"reason": reason}))
+            self._node.on_fact(LogEvent("server not admitted", {"reason": reason}))
         self._refusal = reason
 
     def next_step(self) -> str:
         """Return what an operator has to do for this server, which has no configuration."""
         cluster, key = self._links.cluster_id, self._roster.key_in_use()
-        return next_step(self._ports.settings, self._ports.me, key, cluster, self._roster.vouched, self._refusal)
+        return next_step(self._deps.settings, self._deps.me, key, cluster, self._roster.vouched, self._refusal)
 
-    def founded(self) -> None:
-        self.founding_asked = False
-        self._end_founding(wire.Ok(1, "the cluster is founded"))
+    def bootstrapped(self) -> None:
+        self.bootstrap_asked = False
+        self._end_bootstrap(wire.Ok(1, "the cluster is founded"))
 
-    def founding_failed(self, error: RequestError) -> None:
-        self.founding_asked = False
-        self._end_founding(error_body(error))
+    def bootstrap_failed(self, error: RequestError) -> None:
+        self.bootstrap_asked = False
+        self._end_bootstrap(error_body(error))
 
-    def _end_founding(self, body: wire.ReplyBody) -> None:
+    def _end_bootstrap(self, body: wire.ReplyBody) -> None:
         for waiter in self._founders:
             self._answers.answer(waiter, body)
         self._founders = []
@@ -189,10 +189,10 @@ class Operator:
 
     def _add(self, request: wire.AddServerRequest, waiter: Waiter, *, by_itself: bool = False) -> None:
         self.must_lead()
-        demand_newcomer(request)
-        self._demand_usable(request.raft_address, request.client_address)
+        require_newcomer(request)
+        self._require_usable(request.raft_address, request.client_address)
         if request.standby:
-            self._demand_standby(request)
+            self._require_standby(request)
         contact = Contact(request.name, request.raft_address, request.client_address, request.public_key)
         configuration = self._node.configuration
         known = configuration.named(request.name) if configuration else None
@@ -200,19 +200,19 @@ class Operator:
         if known is not None and replaced != known.name:
             raise ConflictError(f"server {request.name} is a member already; name it with --replaces to replace it")
         others = [m for m in self._node.members if m.name != replaced]
-        key_rotation.demand_free(others, request.public_key)
+        key_rotation.require_free(others, request.public_key)
         if any(adding.contact.name == request.name for adding in self._adding):
             raise BusyError(f"server {request.name} is being added already: wait for the end of that")
         self._roster.expect(contact)
         self._links.follow_roster()
         self._adding.append(_Adding(waiter, contact, request, by_itself))
 
-    def _demand_usable(self, *addresses: str) -> None:
+    def _require_usable(self, *addresses: str) -> None:
         """Raise ConflictError if some server is too old for host names in these addresses."""
         if named := [address for address in addresses if address and not is_numeric(address)]:
-            self._levels.demand_level(features.NAMES, f"the name in {named[0]}")
+            self._levels.require_level(features.NAMES, f"the name in {named[0]}")
 
-    def _demand_resolved(self, *addresses: str) -> None:
+    def _require_resolved(self, *addresses: str) -> None:
         """Raise ConflictError for unknown host names, BusyError while they are looked up."""
         for address in filter(None, addresses):
             if not self._resolver.choose(address):
@@ -220,9 +220,9 @@ class Operator:
                     raise ConflictError(f"{fault}; nothing was changed")
                 raise BusyError(f"{address} is being looked up: try again")
 
-    def _demand_standby(self, request: wire.AddServerRequest) -> None:
+    def _require_standby(self, request: wire.AddServerRequest) -> None:
         """Check that a standby can be added. Raises: ConflictError."""
-        self._levels.demand_level(2, "a standby")
+        self._levels.require_level(2, "a standby")
         replaced = self._find(request.replaces) if request.replaces else None
         if self._node.configuration and replaced in self._node.configuration.voters:
             raise ConflictError(f"{request.replaces} votes, and a standby does not: add this one without --standby")
@@ -244,11 +244,11 @@ class Operator:
         members = self._node.members
         (old,) = (member for member in members if member.id == server)
         raft, client = request.raft_address or old.raft_address, request.client_address or old.client_address
-        demand_address("Raft", raft)
-        demand_address("client", client)
-        self._demand_usable(request.raft_address, request.client_address)
+        require_address("Raft", raft)
+        require_address("client", client)
+        self._require_usable(request.raft_address, request.client_address)
         if not request.force:
-            self._demand_resolved(request.raft_address, request.client_address)
+            self._require_resolved(request.raft_address, request.client_address)
         for member in members:
             if member.id != server and {raft, client} & {member.raft_address, member.client_address}:
                 raise ConflictError(f"server {member.name} has one of these addresses: nothing was changed")
@@ -265,8 +265,8 @@ class Operator:
 
     def _change_key(self, request: wire.ChangeKeyRequest, waiter: Waiter, now: float) -> None:
         self.must_lead()
-        demand_key(request.public_key)
-        self._levels.demand_level(2, "another key")
+        require_key(request.public_key)
+        self._levels.require_level(2, "another key")
         server = self._find(request.server)
         change = key_rotation.announced(self._node.members, server, request.public_key)
         self._begin(self._node.change(ChangeRequested(change), now))
@@ -386,7 +386,7 @@ class Operator:
         members = self._node.members if self._node.ready else ()
         if (change := key_rotation.completed(members, self._key_in_use)) is not None:
             if isinstance(self._node.change(ChangeRequested(change), now), Accepted):
-                self._node.on_fact(Fact("key changed", {"server": change.server, "key": change.public_key}))
+                self._node.on_fact(LogEvent("key changed", {"server": change.server, "key": change.public_key}))
             return
         if (move := self._move_due(members, now)) is not None:
             # Forced, since the server is already reached at the new address.
@@ -396,12 +396,12 @@ class Operator:
                     "raft": move.raft_address,
                     "client": move.client_address,
                 }
-                self._node.on_fact(Fact("moved", place))
+                self._node.on_fact(LogEvent("moved", place))
             return
         for advice in self._health.advice(now):
             if advice.change is not None:
                 if isinstance(self._node.change(ChangeRequested(advice.change), now), Accepted):
-                    self._node.on_fact(Fact("autopilot", {"why": advice.text}))
+                    self._node.on_fact(LogEvent("autopilot", {"why": advice.text}))
                 return
 
     def _move_due(self, members: Iterable[Member], now: float) -> MoveServer | None:
@@ -441,7 +441,7 @@ class Operator:
         server = self._roster.identity_under(adding.contact.public_key)
         if server is None or not self._levels.has_heard(adding.contact.public_key):
             return False  # a server that asks for admission is known before its hello tells what it supports
-        self._levels.demand_of_newcomer(adding.contact.public_key)
+        self._levels.require_of_newcomer(adding.contact.public_key)
         request, contact = adding.request, adding.contact
         member = Member(
             server,

@@ -14,7 +14,7 @@ from coordd.errors import BusyError, InvalidError
 from coordd.messages import client as wire
 from coordd.messages.query import ReadTransaction
 from coordd.messages.value_count import FREE_BYTES, decoded_size
-from coordd.quotas import OF_CONNECTION, OF_STRANGERS, OF_TOKEN, Caller, Places
+from coordd.quotas import OF_CONNECTION, OF_TOKEN, UNAUTHENTICATED, Caller, Places
 from coordd.server.rpc.replies import Waiter
 from coordd.state.keys import transactions
 from coordd.state.limits import Limits
@@ -32,8 +32,8 @@ Standing: TypeAlias = Literal["stranger", "known", "management"]
 class Quota(Places):
     """Places for waiting requests, limited in number and in bytes."""
 
-    def __init__(self, most: int, what: str) -> None:
-        super().__init__(most, what)
+    def __init__(self, maximum: int, what: str) -> None:
+        super().__init__(maximum, what)
         self._bytes = Places(MAX_BYTES, f"bytes in {what}")
 
     def acquire(self, caller: Caller, size: int, *, trusted: bool = False) -> None:
@@ -57,7 +57,7 @@ def caller_of(waiter: Waiter, token: str, standing: Standing) -> Caller:
     connection = OF_CONNECTION, waiter.connection
     if standing == "management":
         return (connection,)
-    return connection, ((OF_TOKEN, token) if standing == "known" else (OF_STRANGERS, ""))
+    return connection, ((OF_TOKEN, token) if standing == "known" else (UNAUTHENTICATED, ""))
 
 
 def memory_of(request: wire.Request, frame_bytes: int) -> int:

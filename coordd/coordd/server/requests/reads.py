@@ -26,7 +26,7 @@ from coordd.messages.query import Query, ResolveToken, ServiceHealth
 from coordd.quotas import Caller
 from coordd.raft.output import ReadReady
 from coordd.server.consensus.node import Node
-from coordd.server.deps import Ports
+from coordd.server.deps import Deps
 from coordd.server.requests.authorization import Authority
 from coordd.server.requests.filtered_index import RestrictedIndexes
 from coordd.server.requests.quotas import Quota, caller_of
@@ -38,7 +38,7 @@ from coordd.state.machine import QueryAnswer
 from coordd.state.queries import is_common, is_restricted
 from coordd.types import Index
 
-_MOST_A_SLICE = 256
+_MAX_A_SLICE = 256
 """Most watches that are evaluated in one turn of the loop."""
 _ELECTION_SECONDS = 0.5
 """How long a request waits for a leader. Clients ask another server after one second."""
@@ -67,14 +67,14 @@ class _Waiting(NamedTuple):
 class Reads:
     """The reads of one server that are not answered yet."""
 
-    def __init__(self, node: Node, ports: Ports, watches: Watches) -> None:
+    def __init__(self, node: Node, deps: Deps, watches: Watches) -> None:
         self._node = node
-        self.authority = Authority(node, ports.told_rights, ports.wall)
-        self._answers = ports.answers
+        self.authority = Authority(node, deps.delegated_acl, deps.wall)
+        self._answers = deps.answers
         self._watches = watches
-        self.places = Quota(ports.settings.limits.pending_reads, "waiting reads")
+        self.places = Quota(deps.settings.limits.pending_reads, "waiting reads")
         """Places for all requests that wait here for a leader, a read index or the state."""
-        self.longest_wait = ports.settings.limits.watch_wait_ms / 1000
+        self.longest_wait = deps.settings.limits.watch_wait_ms / 1000
         self._next: list[_Waiting] = []
         """Reads that will share the next read index."""
         self._confirming: dict[int, list[_Waiting]] = {}
@@ -163,7 +163,7 @@ class Reads:
         """Begin a subscription. Raises: RequestError."""
         denied = False
         try:
-            self.authority.demand(token, body.query)
+            self.authority.require(token, body.query)
         except DeniedError:
             denied = True
         watch = self._watches.subscribe(waiter, token, body, now, self.authority.standing(token))
@@ -216,7 +216,7 @@ class Reads:
     def show(self, clock: Callable[[], float]) -> None:
         """Evaluate the watches that are due, until a time slice is used up."""
         if self._watches.due:
-            for watch in until(begin_slice(clock), self._watches.take_due(_MOST_A_SLICE)):
+            for watch in until(begin_slice(clock), self._watches.take_due(_MAX_A_SLICE)):
                 self._woken(watch, clock())
 
     def expire(self, now: float) -> None:
@@ -328,13 +328,13 @@ class Reads:
         try:
             machine = self._node.machine
             if read.index and asked.until > now and not _is_of_another_cluster(read, machine.applied):
-                _, authorizer = self.authority.demand(asked.token, read.query)
+                _, authorizer = self.authority.require(asked.token, read.query)
                 # If the index of the topics decided who blocks, that would reveal hidden changes.
                 hides = is_restricted(read.query, authorizer) or _leaves_out(read.query)
                 if hides or max(1, machine.topic_index(machine.topics(read.query))) > read.index:
                     found = self._answer(asked.token, read.query)
                 if found is None or found.index <= read.index:
-                    self._demand_news(read)
+                    self._require_news(read)
                     standing = self.authority.standing(asked.token)
                     self._watches.block(asked.waiter, asked.token, read, asked.until, standing)
                     return None
@@ -356,7 +356,7 @@ class Reads:
             filtered=answer.filtered,
         )
 
-    def _demand_news(self, read: Read) -> None:
+    def _require_news(self, read: Read) -> None:
         """Raise NotLeaderError or NoLeaderError if no change could wake this read, because
         leadership was lost while it waited for the state."""
         if read.consistency == "default" and not self._node.ready:
@@ -375,7 +375,7 @@ class Reads:
         `shown`. The token is checked each time, since it may have been deleted while the read
         slept. The last answer is kept for others who ask the same, if each of them may see all of
         it. Raises: DeniedError."""
-        accessor, authorizer = self.authority.demand(token, query)
+        accessor, authorizer = self.authority.require(token, query)
         machine = self._node.machine
         whose = None if is_common(query, authorizer) else (authorizer, accessor)
         follows_from = machine, machine.applied, query, whose
@@ -456,7 +456,7 @@ class Reads:
     def _judge(self, watch: Subscription, now: float) -> None:
         """Judge a denied subscription finally, and show its result. Raises: DeniedError."""
         if self._watches.holds(watch):
-            self.authority.demand(watch.token, watch.request.query)
+            self.authority.require(watch.token, watch.request.query)
             watch.doubted = False
             self._view(watch, now)
 

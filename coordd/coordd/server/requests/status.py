@@ -9,15 +9,15 @@ from coordd.messages import levels as features
 from coordd.messages.metrics_history import Sample
 from coordd.resolver.hosts import is_numeric
 from coordd.server.consensus.node import Node
-from coordd.server.deps import Ports
+from coordd.server.deps import Deps
 from coordd.server.members.feature_levels import Levels
 from coordd.server.requests.log_reader import LogReader
-from coordd.server.runtime.metrics import Observed
+from coordd.server.runtime.metrics import ServerMetrics
 from coordd.types import Member, ServerId
 from coordd.version import version
 
 SAMPLE_SECONDS = 5.0
-MOST_SAMPLES = 120
+MAX_SAMPLES = 120
 """Number of samples, which cover ten minutes."""
 
 
@@ -25,18 +25,18 @@ class History:
     """The main figures of the last ten minutes, apart from times in which this server catches up:
     the entries that it receives then were written earlier."""
 
-    def __init__(self, node: Node, figures: Callable[[], dict[str, str | int | float | bool]]) -> None:
+    def __init__(self, node: Node, metrics: Callable[[], dict[str, str | int | float | bool]]) -> None:
         self._node = node
-        self._figures = figures
-        self._samples: deque[tuple[float, Sample]] = deque(maxlen=MOST_SAMPLES)
+        self._metrics = metrics
+        self._samples: deque[tuple[float, Sample]] = deque(maxlen=MAX_SAMPLES)
 
     def turn(self, now: float) -> None:
         if self._samples and now - self._samples[-1][0] < SAMPLE_SECONDS:
             return
         if not self._up_to_date(now):
             return
-        replica, figures = self._node.raft.replica, self._figures() if self._node.leading else {}
-        p50, p99 = (float(figures.get(f"write_{name}_ms", 0)) for name in ("p50", "p99"))
+        replica, metrics = self._node.raft.replica, self._metrics() if self._node.leading else {}
+        p50, p99 = (float(metrics.get(f"write_{name}_ms", 0)) for name in ("p50", "p99"))
         self._samples.append((now, Sample(0, replica.log.last, replica.term, p50, p99)))
 
     def _up_to_date(self, now: float) -> bool:
@@ -60,15 +60,15 @@ VERSION = version()
 class Overview:
     """Collects what other parts of the server know. It changes nothing."""
 
-    def __init__(self, node: Node, ports: Ports, levels: Levels, log: LogReader) -> None:
+    def __init__(self, node: Node, deps: Deps, levels: Levels, log: LogReader) -> None:
         self._node = node
-        self._ports = ports
-        self._roster = ports.roster
-        self._resolver = ports.resolver
+        self._deps = deps
+        self._roster = deps.roster
+        self._resolver = deps.resolver
         self._now = 0.0
         self._levels = levels
         self._log = log
-        self._history = History(node, ports.figures)
+        self._history = History(node, deps.metrics)
 
     def turn(self, now: float) -> None:
         """Take a sample for the history if one is due. To be called about ten times a second."""
@@ -94,7 +94,7 @@ class Overview:
         port counts at the host where the member is reached."""
         found = []
         for address in self._roster.addresses(member):
-            if self._fault(address) and (place := self._ports.links.place_of(member, self._now)):
+            if self._fault(address) and (place := self._deps.links.place_of(member, self._now)):
                 address = f"{place.rpartition(':')[0]}:{address.rpartition(':')[2]}"
             found.append(self.numeric(address))
         return found[0], found[1]
@@ -118,7 +118,7 @@ class Overview:
 
     def servers(self) -> wire.Servers:
         """Return the cluster's servers with the addresses and keys that clients need."""
-        cluster_id, cluster_name = self._ports.links.cluster_id, self._ports.settings.cluster_name
+        cluster_id, cluster_name = self._deps.links.cluster_id, self._deps.settings.cluster_name
         replica = self._node.raft.replica
         configuration = replica.configuration
         known = map(self._roster.with_new_key, configuration.members if configuration else self._roster.vouched)
@@ -152,7 +152,7 @@ class Overview:
     def info(self, now: float, *, history: bool = False) -> wire.Info:
         node, replica = self._node, self._node.raft.replica
         log = replica.log
-        figures: dict[str, str | int | float | bool] = {
+        metrics: dict[str, str | int | float | bool] = {
             "server": str(replica.me),
             "version": VERSION,
             "role": replica.role.value,
@@ -171,10 +171,10 @@ class Overview:
             "feature_level_supported": features.SUPPORTED,
             "state_digest": f"{node.machine.digest:032x}",
         }
-        figures |= {name: getattr(self._ports.observed, name) for name in Observed.__slots__}
-        figures |= self._log.figures()
-        figures |= self._ports.figures()
-        return wire.Info(figures, self._peers(now), self._history.told(now) if history else ())
+        metrics |= {name: getattr(self._deps.server_metrics, name) for name in ServerMetrics.__slots__}
+        metrics |= self._log.metrics()
+        metrics |= self._deps.metrics()
+        return wire.Info(metrics, self._peers(now), self._history.told(now) if history else ())
 
     def _peers(self, now: float) -> tuple[wire.PeerInfo, ...]:
         replica = self._node.raft.replica

@@ -27,7 +27,7 @@ from coordd.server.rpc.replies import Waiter, Waits
 from coordd.state.topics import KV, KV_PREFIX, Topic
 from coordd.types import Index
 
-_MOST_CREDIT = 64
+_MAX_CREDIT = 64
 """Greatest number of views on their way to one subscription."""
 _SELDOM_SECONDS = 1.0
 _SILENT_SECONDS = 12.0
@@ -123,7 +123,7 @@ class Watches:
         old = client.subscriptions.pop(request.subscription, None)
         if old is not None:
             self._remove(old)
-        credit = max(0, min(request.credit, _MOST_CREDIT))
+        credit = max(0, min(request.credit, _MAX_CREDIT))
         topics = self._topics_of(request.query)
         subscription = Subscription(waiter, token, request, topics, standing, _is_seldom(request), credit)
         self._add(subscription)
@@ -152,7 +152,7 @@ class Watches:
         client.heard = now
         if client.full:  # then there is room for the connection's other subscriptions too
             self.show_again(connection)
-        subscription.credit = min(subscription.credit + max(0, credit), _MOST_CREDIT)
+        subscription.credit = min(subscription.credit + max(0, credit), _MAX_CREDIT)
         if subscription.dirty:
             self.due[subscription] = None
 

@@ -47,7 +47,7 @@ from coordd.messages.query import Transacted
 from coordd.messages.versioned_fields import without_dispensable
 from coordd.raft.output import Refusal
 from coordd.server.consensus.node import Node
-from coordd.server.deps import Ports
+from coordd.server.deps import Deps
 from coordd.server.gateway import GatewayProcess
 from coordd.server.leader.duties import LeaderDuties
 from coordd.server.members.feature_levels import Levels
@@ -62,17 +62,17 @@ from coordd.state.access.permissions import OPERATOR_WRITE, SOME_WRITE
 from coordd.state.access.scopes import narrowed
 from coordd.state.commands import frees_space
 from coordd.state.keys import transactions
-from coordd.state.services.catalog import MOST_PARTS, parts_of
+from coordd.state.services.catalog import MAX_PARTS, parts_of
 from coordd.types import Index
 
 _ORDINARY = frozenset((KvPut, KvDelete, KvChange, AcquireLocks, ReleaseLocks))
 """Commands of which only the permission is checked, if all servers know what this version knows."""
 _LARGEST = (1 << 63) - 1
-_MOST_ADDED_BYTES = 64 * 1024
+_MAX_ADDED_BYTES = 64 * 1024
 """How many bytes the leader may add to a client's command, which must not be refused for them."""
 _MAX_OPEN_COMMAND_BYTES = 64 * 1024
 """Limit for commands that need no permission. Valid ones are far smaller."""
-_MOST_PARTS = 2 * MOST_PARTS
+_MAX_PARTS = 2 * MAX_PARTS
 """Most services, checks and coordinates in one command. The loop looks each of them up before it
 proposes the command, which takes about 50 ms for this many."""
 
@@ -81,7 +81,7 @@ class Writes:
     def __init__(
         self,
         node: Node,
-        ports: Ports,
+        deps: Deps,
         proposals: Proposals,
         reads: Reads,
         duties: LeaderDuties,
@@ -89,9 +89,9 @@ class Writes:
         gateway: GatewayProcess,
     ) -> None:
         self._node = node
-        self._folder = ports.settings.data_dir
-        self._wall = ports.wall
-        self._answers = ports.answers
+        self._directory = deps.settings.data_dir
+        self._wall = deps.wall
+        self._answers = deps.answers
         self._authority = reads.authority
         self._proposals = proposals
         self._reads = reads
@@ -105,14 +105,14 @@ class Writes:
     def take(self, token: str, body: wire.Write, waiter: Waiter, now: float) -> wire.ReplyBody | None:
         """Check a write and propose it. Returns None if it is answered after it was applied.
         Raises: RequestError."""
-        raw = _demand_length(bytes(body.command))
+        raw = _require_length(bytes(body.command))
         try:
             command = command_decoder.decode(raw)
         except UNREADABLE as error:
             raise InvalidError(f"unreadable command: {error}") from error
         known = self._node.machine.feature_level >= features.SUPPORTED
         if known and type(command) in _ORDINARY and not self._node.lacks_space():
-            self._authority.demand(token, command)
+            self._authority.require(token, command)
             self._add(body, raw, waiter, now)
             return None
         if len(raw) > _MAX_OPEN_COMMAND_BYTES and _is_open(command):
@@ -125,7 +125,7 @@ class Writes:
         machine = self._node.machine
         if machine.feature_level < features.SUPPORTED:
             command = without_dispensable(command, machine.feature_level)
-        _demand_few_parts(command)
+        _require_few_parts(command)
         if isinstance(command, Transaction):
             command = narrowed(command.steps, self._authority.of(token)[1])
         command = machine.known_ids(command)
@@ -133,21 +133,21 @@ class Writes:
             refused = self._authority.refused_steps(token, command)
             if refused and self._reads.is_sure():
                 return wire.Written(Transacted(machine.applied, refused))
-        accessor, authorizer = self._authority.demand(token, command)
-        self._levels.demand(command)
+        accessor, authorizer = self._authority.require(token, command)
+        self._levels.require(command)
         for change in _changes(command):
-            validation.demand_readable(change)
+            validation.require_readable(change)
         command = self._stamped(command, authorizer)
         # Encode the command again. The client's bytes may contain unused fields that older servers
         # can't read. The result may be longer: a client can encode a number in one byte for which
         # this takes nine.
-        raw = _demand_length(encode(command), added=_MOST_ADDED_BYTES)
+        raw = _require_length(encode(command), added=_MAX_ADDED_BYTES)
         if answer := self._needless(command, authorizer, body):
             if confirmed or self._reads.is_current():
                 return answer
             self._reads.after_read_index(waiter, partial(self._take_confirmed, token, body, command, waiter))
             return None
-        self._demand_space(command)
+        self._require_space(command)
         if isinstance(command, RegisterClient) and body.client:
             raise InvalidError("a registration carries no client number")
         if not self._is_over(body) and not OPERATOR_WRITE.permission.granted(authorizer):
@@ -245,7 +245,7 @@ class Writes:
         """Return the command with the fields that only the leader may set, whatever was sent."""
         replace, accessor = msgspec.structs.replace, authorizer.accessor
         if isinstance(command, AclStart):
-            return replace(command, reset=reset_index(self._folder))
+            return replace(command, reset=reset_index(self._directory))
         if isinstance(command, RegisterClient) and not (command.id or OPERATOR_WRITE.permission.granted(authorizer)):
             return replace(command, id=1 + secrets.randbits(62))  # a token's share counts clients by their ids
         if isinstance(command, AddGroup):
@@ -268,7 +268,7 @@ class Writes:
             return replace(command, steps=tuple(steps))
         return command
 
-    def _demand_space(self, command: Command) -> None:
+    def _require_space(self, command: Command) -> None:
         """Raise BusyError if the cluster lacks disk space and the command doesn't free any."""
         if self._node.lacks_space() and not frees_space(command):
             lacks = self._node.observed.disk_lacks_bytes
@@ -278,18 +278,18 @@ class Writes:
         """Propose a new token for a login. No token is needed for this: the auth method decides."""
         state_time = self._duties.state_time(now, self._wall())
         command = login_command(self._node.machine, body, self._duties.date(now, self._wall()))
-        self._levels.demand(command)
-        self._demand_space(command)
-        self._proposals.add(_unnumbered(state_time, _demand_length(encode(command))), waiter)
+        self._levels.require(command)
+        self._require_space(command)
+        self._proposals.add(_unnumbered(state_time, _require_length(encode(command))), waiter)
 
     def propose_for(self, command: Command, waiter: Waiter, now: float) -> None:
         """Propose a command of the leader itself, and tell `waiter` what comes of it. Raises:
         NotLeaderError, ConflictError, InvalidError, BusyError."""
         if not self._node.ready:
             raise NotLeaderError("this server does not lead")
-        self._levels.demand(command)
-        validation.demand_readable(command)  # it may say what another cluster has answered
-        self._demand_space(command)
+        self._levels.require(command)
+        validation.require_readable(command)  # it may say what another cluster has answered
+        self._require_space(command)
         self._proposals.add(_unnumbered(self._duties.state_time(now, self._wall()), encode(command)), waiter)
 
     def propose(self, command: Command, now: float) -> None:
@@ -309,7 +309,7 @@ def _unnumbered(state_time: int, command: bytes) -> bytes:
     return encode_command(CommandHeader(state_time, 0, 0, 0), command)
 
 
-def _demand_length(command: bytes, *, added: int = 0) -> bytes:
+def _require_length(command: bytes, *, added: int = 0) -> bytes:
     """Return the command, unless it is too long without the `added` bytes. Raises: InvalidError."""
     if len(command) > MAX_COMMAND_BYTES + added:
         raise InvalidError(f"the command has {len(command)} bytes, {MAX_COMMAND_BYTES} are allowed")
@@ -327,7 +327,7 @@ def _changes(command: Command) -> Iterable[Command | None]:
     return [step.change for step in command.steps] if isinstance(command, Transaction) else [command]
 
 
-def _demand_few_parts(command: Command) -> None:
+def _require_few_parts(command: Command) -> None:
     """Raise InvalidError if the command has too many steps or parts."""
     if isinstance(command, Transaction):
         transactions.check_length(command.steps)
@@ -337,21 +337,21 @@ def _demand_few_parts(command: Command) -> None:
             parts += parts_of(change)
         elif isinstance(change, UpdateCoordinates):
             parts += len(change.coordinates)
-    if parts > _MOST_PARTS:
-        raise InvalidError(f"more than {_MOST_PARTS} services, checks or coordinates in one command: send several")
+    if parts > _MAX_PARTS:
+        raise InvalidError(f"more than {_MAX_PARTS} services, checks or coordinates in one command: send several")
 
 
 RESET_FILE = "acl-bootstrap-reset"
 _LONGEST_INDEX = 32
 
 
-def reset_index(folder: Path) -> Index:
+def reset_index(directory: Path) -> Index:
     """Return the index in the file `acl-bootstrap-reset`, or 0 if there is none. When ACLs are
     bootstrapped a second time, the leader refuses and names an index. An operator who writes it
     into that file of the leader's data folder proves to control the host. It works once, since the
     index is another one afterwards."""
     try:
-        with (folder / RESET_FILE).open("rb") as file:
+        with (directory / RESET_FILE).open("rb") as file:
             text = file.read(_LONGEST_INDEX).strip()
     except OSError:
         return 0

@@ -35,9 +35,9 @@ _ANSWER_SECONDS = 5.0
 _OLDEST_STATE_MS = 3_600_000
 """How long a server that is cut off tells what it knows. Before it has heard a leader it says
 nothing: its state may be from before access control was on."""
-_MOST_TOKENS = 1_024
+_MAX_TOKENS = 1_024
 _AT_ONCE = 64
-_MOST_WAITING_BYTES, _LEAST_BYTES = 32 * 1024 * 1024, 1_024
+_MAX_WAITING_BYTES, _MIN_BYTES = 32 * 1024 * 1024, 1_024
 _OF_CONNECTION = Share(1 / 16, "over this connection")
 """Enough for the largest frame. A request that is larger in memory takes the whole share."""
 _OF_UNKNOWN = Share(1 / 2, "with tokens that are not known yet")
@@ -67,7 +67,7 @@ class _OpenQuestion(NamedTuple):
     """The shares and the size of each request that waits, and what to do then."""
 
 
-class ToldRights:
+class DelegatedAcl:
     """The rights of the first cluster's tokens, as one server of a group knows them."""
 
     def __init__(self, pipe: Pipe, clock: Callable[[], float]) -> None:
@@ -86,7 +86,7 @@ class ToldRights:
         self._under_way: dict[int, tuple[_Question, _OpenQuestion]] = {}
         self._number = 0
         self._heard_at = clock()
-        self._places = Places(_MOST_WAITING_BYTES, "bytes wait until it is known what their tokens may do")
+        self._places = Places(_MAX_WAITING_BYTES, "bytes wait until it is known what their tokens may do")
 
     @property
     def is_silent(self) -> bool:
@@ -129,7 +129,7 @@ class ToldRights:
         caller: Caller = ((_OF_CONNECTION, connection),)
         if then is not None:
             caller += () if token and token in self._valid else ((_OF_UNKNOWN, ""),)
-            size = min(max(size, _LEAST_BYTES), int(_OF_CONNECTION.part * _MOST_WAITING_BYTES))
+            size = min(max(size, _MIN_BYTES), int(_OF_CONNECTION.part * _MAX_WAITING_BYTES))
             self._places.take(caller, size)
         questions = self._next.setdefault(connection, {})
         asked = questions.setdefault(_Question(token, surely), _OpenQuestion(self.clock(), []))
@@ -182,7 +182,7 @@ class ToldRights:
             self._valid.pop(token, None)
         place = self._valid if told.rules is not None else self._others
         place[token] = told
-        if len(place) > _MOST_TOKENS:
+        if len(place) > _MAX_TOKENS:
             place.popitem(last=False)
         self.is_sure = told.is_known and (question.surely or told.rules is None)
         for caller, size, then in asked.waiting:

@@ -9,7 +9,7 @@ from coordd.messages.client import Error, ReplyBody
 
 T = TypeVar("T")
 
-_MOST_TEXT = 4096
+_MAX_TEXT = 4096
 """Greatest length of an error's text, in characters. It may quote a long request."""
 
 
@@ -77,4 +77,4 @@ class Answers(Protocol):
 
 
 def error_body(error: RequestError) -> Error:
-    return Error(error.code, error.text[:_MOST_TEXT], error.hint)
+    return Error(error.code, error.text[:_MAX_TEXT], error.hint)

@@ -32,13 +32,13 @@ from coordd.state.backups import archived_rows, export
 from coordd.transport.security import check_key
 
 
-def demand_readable(command: Command | None) -> None:
+def require_readable(command: Command | None) -> None:
     """Raise InvalidError if a text in the command can't be parsed."""
     if judge := _JUDGES.get(type(command)):
         judge(command)
 
 
-def demand_lower_case(accessor: str) -> None:
+def require_lower_case(accessor: str) -> None:
     """Raise InvalidError if the accessor of a token from a login or a join token has capital
     letters: Consul's API ignores case when it looks up a token."""
     if accessor != accessor.lower():
@@ -64,9 +64,9 @@ def _rule(command: AclSetBindingRule) -> None:
 
 def _registration(command: Register) -> None:
     for check in command.check_details:
-        _demand_object("check definition", check.definition)
+        _require_object("check definition", check.definition)
     for service in command.service_details:
-        _demand_object("mesh definition of a service", service.mesh)
+        _require_object("mesh definition of a service", service.mesh)
     for fields in command.later_fields:
         later = tuple(one for one in _TABLES.get(fields.thing, ()) if one.is_later)
         # Agents check new registrations themselves, and send older ones unchanged.
@@ -83,29 +83,29 @@ def _session(command: CreateSession) -> None:
 
 def _rows(command: RestoreRows) -> None:
     try:
-        portion = export.decode(command.data)
+        chunk = export.decode(command.data)
     except UNREADABLE:
         return  # the state refuses unreadable portions
-    archived_rows.demand_readable(portion)
+    archived_rows.require_readable(chunk)
 
 
 def _offer(command: InviteDatacenter | JoinDatacenter) -> None:
     if command.offer is not None:
-        demand_lower_case(command.offer.accessor)
+        require_lower_case(command.offer.accessor)
 
 
 def _joining(command: JoinDatacenter) -> None:
     _offer(command)
-    _elsewhere(command)
+    _remote(command)
 
 
-def _elsewhere(command: JoinDatacenter | RenewDatacenter) -> None:
+def _remote(command: JoinDatacenter | RenewDatacenter) -> None:
     for one in command.servers:
-        demand_address("client", one.address)
-        demand_key(one.public_key)
+        require_address("client", one.address)
+        require_key(one.public_key)
 
 
-def _demand_object(what: str, text: str) -> None:
+def _require_object(what: str, text: str) -> None:
     """Raise InvalidError unless the text is a JSON object or "", for answers in JSON contain it."""
     if is_nested_deeply(text):
         raise InvalidError(f"{what} has more than {MAX_DEPTH} levels")
@@ -121,35 +121,35 @@ _TABLES = {"node": NODE, "service": SERVICE}
 _JUDGES: Mapping[type, Callable[[Any], None]] = {
     PutPreparedQuery: _query,
     FireEvent: _event,
-    AclEnrol: lambda command: demand_lower_case(command.accessor),
+    AclEnrol: lambda command: require_lower_case(command.accessor),
     AclSetBindingRule: _rule,
     CreateSession: _session,
-    AclSetMethod: lambda command: _demand_object("the configuration of an auth method", command.config),
+    AclSetMethod: lambda command: _require_object("the configuration of an auth method", command.config),
     Register: _registration,
     RestoreRows: _rows,
     InviteDatacenter: _offer,
     JoinDatacenter: _joining,
-    RenewDatacenter: _elsewhere,
+    RenewDatacenter: _remote,
 }
 
 
-def demand_address(what: str, text: str) -> None:
+def require_address(what: str, text: str) -> None:
     if (fault := SERVER_ADDRESS.find_fault(text)) is not None:
         raise InvalidError(
             f"the server's {what} address is {text[:64]!r}, which {fault}: it must be {SERVER_ADDRESS.text}"
         )
 
 
-def demand_key(key: str) -> None:
+def require_key(key: str) -> None:
     try:
         check_key(key)
     except ConfigError as error:
         raise InvalidError(f"the server's public key: {error}") from error
 
 
-def demand_newcomer(request: AddServerRequest) -> None:
+def require_newcomer(request: AddServerRequest) -> None:
     if (fault := NAME.find_fault(request.name)) is not None:
         raise InvalidError(f"the new server's name is {request.name[:64]!r}, which {fault}: it must be {NAME.text}")
-    demand_address("Raft", request.raft_address)
-    demand_address("client", request.client_address)
-    demand_key(request.public_key)
+    require_address("Raft", request.raft_address)
+    require_address("client", request.client_address)
+    require_key(request.public_key)

@@ -16,7 +16,7 @@ from coordd.processes.cgroup import memory, own_limit
 from coordd.server.settings import MIB, ServerSettings
 from coordd.storage.examine import DATABASE
 
-LEAST_MIB = 24
+MIN_MIB = 24
 """Smallest volume for a new server. A file system of 32 MiB has this much left for files."""
 _LOG_SHARE = 8
 _SMALL_SHARE = 32
@@ -43,16 +43,16 @@ def fitted_to_disk(settings: ServerSettings) -> ServerSettings:
     volume = volume_bytes(settings.data_dir)
     if volume == 0:
         return settings
-    if volume < LEAST_MIB * MIB and not os.path.exists(settings.data_dir / DATABASE):
+    if volume < MIN_MIB * MIB and not os.path.exists(settings.data_dir / DATABASE):
         raise StorageError(
-            f"{settings.data_dir} is on a volume of {volume / MIB:.0f} MiB, and a server needs {LEAST_MIB}: use a larger one"
+            f"{settings.data_dir} is on a volume of {volume / MIB:.0f} MiB, and a server needs {MIN_MIB}: use a larger one"
         )
     return fitted(settings, volume)
 
 
-def volume_bytes(folder: Path) -> int:
+def volume_bytes(directory: Path) -> int:
     """Return the size of the volume that will hold the folder, or 0 if that is unknown."""
-    place = next((place for place in (folder, *folder.parents) if os.path.exists(place)), None)
+    place = next((place for place in (directory, *directory.parents) if os.path.exists(place)), None)
     try:
         disk = os.statvfs(place or "/")
     except OSError:
@@ -61,7 +61,7 @@ def volume_bytes(folder: Path) -> int:
 
 
 _CACHE_SHARE, _TAIL_SHARE = 4, 16
-_LEAST_CACHE_MIB = 8
+_MIN_CACHE_MIB = 8
 
 
 def fitted_to_memory(settings: ServerSettings, total: int = 0) -> ServerSettings:
@@ -77,6 +77,6 @@ def fitted_to_memory(settings: ServerSettings, total: int = 0) -> ServerSettings
         settings,
         raft=replace(settings.raft, memory_tail_bytes=min(tail, max(MIB, total // _TAIL_SHARE))),
         storage=replace(
-            settings.storage, state_cache_mib=min(cache, max(_LEAST_CACHE_MIB, total // _CACHE_SHARE // MIB))
+            settings.storage, state_cache_mib=min(cache, max(_MIN_CACHE_MIB, total // _CACHE_SHARE // MIB))
         ),
     )

@@ -6,7 +6,7 @@ import subprocess
 import sys
 from typing import Protocol
 
-from coordd.backoff import Pause
+from coordd.backoff import Backoff
 from coordd.processes.children import unset_environment
 
 LONGEST_PAUSE_SECONDS = 60.0
@@ -41,7 +41,7 @@ def start_child(module: str, *arguments: str) -> tuple[socket.socket, Process]:
     return ours, process
 
 
-class Restarts(Pause):
+class Restarts(Backoff):
     """Says when a lost child is started again: after a pause that grows from a second to a minute."""
 
     def __init__(self) -> None:

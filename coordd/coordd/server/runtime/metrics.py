@@ -4,7 +4,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from coordd.processes.log_output import Log
-from coordd.raft.output import Fact
+from coordd.raft.output import LogEvent
 
 SLOW_WRITE_SECONDS = 0.25
 """Duration of a write to disk from which on it counts as slow. Quick disks take some milliseconds."""
@@ -12,7 +12,7 @@ _SLOW_IN_A_ROW = 3
 
 
 @dataclass(slots=True)
-class Observed:
+class ServerMetrics:
     """Counts since the start of this process."""
 
     dropped: int = 0
@@ -54,16 +54,16 @@ class Observed:
     disk_slow_seconds: float = 0.0
     """Duration of the last write if the disk is slow, or 0."""
 
-    def written(self, seconds: float) -> Fact | None:
+    def written(self, seconds: float) -> LogEvent | None:
         """Note how long a write took. Returns a fact if the disk's speed has changed."""
         before = self.disk_slow_seconds
         self.slow_writes = self.slow_writes + 1 if seconds >= SLOW_WRITE_SECONDS else 0
         self.disk_slow_seconds = seconds if self.slow_writes >= _SLOW_IN_A_ROW else 0.0
         if bool(before) is bool(self.disk_slow_seconds):
             return None
-        return Fact("disk is quick again" if before else "disk is slow", {"write_s": round(seconds, 2)})
+        return LogEvent("disk is quick again" if before else "disk is slow", {"write_s": round(seconds, 2)})
 
-    def count(self, fact: Fact) -> None:
+    def count(self, fact: LogEvent) -> None:
         """Count a fact that the core has reported, if there is a counter for it."""
         if fact.name == "pre-candidate":
             self.elections_begun += 1

@@ -11,8 +11,8 @@ hanging disk has to fall silent anyway (rule 99).
 from coordd.storage.writer import Job, LogWriter
 from coordd.types import LogWrite
 
-_MOST_ENTRIES = 8
-_MOST_BYTES = 32 * 1024
+_MAX_ENTRIES = 8
+_MAX_BYTES = 32 * 1024
 _SLOW_SECONDS = 0.002
 
 
@@ -36,7 +36,7 @@ class SmallWrites:
             if job.slice is not None:
                 self._entries += len(job.slice.entries)
                 self._bytes += sum(map(len, job.slice.entries))
-            if self._entries <= _MOST_ENTRIES and self._bytes <= _MOST_BYTES:
+            if self._entries <= _MAX_ENTRIES and self._bytes <= _MAX_BYTES:
                 self.waiting.append(job)
                 return
         self.pass_on()

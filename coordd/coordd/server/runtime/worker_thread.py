@@ -9,7 +9,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
 
-class Helper:
+class WorkerThread:
     """One thread that does one piece of work after the other. Call `run` on the loop's thread. When
     a result is there, the thread calls `wake`, and the loop must then call `turn`."""
 

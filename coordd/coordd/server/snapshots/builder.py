@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 
 from coordd.errors import CoorddError, DamagedError, StorageError
-from coordd.server.deps import Ports
+from coordd.server.deps import Deps
 from coordd.server.runtime.time_slices import begin_slice
 from coordd.state.file.position import Position, read_position
 from coordd.state.file.scrub import Scrub
@@ -58,21 +58,21 @@ class SnapshotBuilder:
 
     def __init__(
         self,
-        ports: Ports,
+        deps: Deps,
         state: Callable[[], tuple[str, Index]],
         doubt: Callable[[], None],
         failed: Callable[[], None],
     ) -> None:
         """Create the builder: see `Snapshots`. `failed` is called if one can't be made."""
-        self._store = ports.files
-        self._helper = ports.helper
-        self._submit = ports.writer.submit
+        self._store = deps.files
+        self._helper = deps.worker
+        self._submit = deps.writer.submit
         self._state = state
-        self._report = ports.report
-        self._clock = ports.clock
+        self._report = deps.report
+        self._clock = deps.clock
         self._doubt = doubt
         self._failed = failed
-        self._keep_seconds = ports.snapshot_keep_seconds
+        self._keep_seconds = deps.snapshot_keep_seconds
         self._source = ""
         """Name of the state file that was copied last."""
         self._copying: Index | None = None

@@ -22,7 +22,7 @@ _ASK_SECONDS = 1.0
 """Pause between two requests for a state."""
 
 
-class Refill:
+class Resync:
     """The replacement of one server's damaged state. The node owns it."""
 
     def __init__(self, replica: Replica, links: PeerLinks, snapshots: Snapshots, writer: SmallWrites) -> None:

@@ -12,7 +12,7 @@ chunks of the transfer that its core expects. Nothing here blocks: files are cop
 helper thread, or in slices.
 
 The settings limit how many transfers run at the same time, and the total rate. One without progress
-for `Ports.snapshot_idle_seconds` is given up, earlier if others wait for its place. The core asks
+for `Deps.snapshot_idle_seconds` is given up, earlier if others wait for its place. The core asks
 again when the follower is heard. A transfer that was begun is finished, even if the log behind its
 snapshot is cut meanwhile: the follower is newer afterwards, and so is its next snapshot.
 """
@@ -25,13 +25,13 @@ from coordd.messages.peer import InstallSnapshot, SnapshotChunk, SnapshotCredit
 from coordd.processes.file_access import exists
 from coordd.raft.events import SnapshotFailed, SnapshotReceived, SnapshotSent
 from coordd.raft.output import SendSnapshot
-from coordd.server.deps import Ports
+from coordd.server.deps import Deps
 from coordd.server.snapshots.builder import BuiltSnapshot, SnapshotBuilder
 from coordd.state.file.position import read_position
 from coordd.state.machine import Machine
 from coordd.storage.failures import lacks_descriptor
 from coordd.storage.snapshot_store import IncomingSnapshot
-from coordd.storage.throttle import Quota
+from coordd.storage.throttle import Budget
 from coordd.types import Index, ServerId, SnapshotMeta, Term
 
 _GIVE_WAY_SECONDS = 2.0
@@ -82,26 +82,26 @@ class _Expected:
 class Snapshots:
     """All transfers of one server."""
 
-    def __init__(self, ports: Ports, state: Callable[[], tuple[str, Index]], doubt: Callable[[], None]) -> None:
+    def __init__(self, deps: Deps, state: Callable[[], tuple[str, Index]], doubt: Callable[[], None]) -> None:
         """Create the transfers.
 
         - `state` returns the name of the state's file and the index up to which it is applied.
         - `doubt` is called if the state seems to be damaged.
         """
-        settings = ports.settings.raft
-        self._me = ports.me
-        self._store = ports.files
-        self._helper = ports.helper
-        self._links = ports.links
+        settings = deps.settings.raft
+        self._me = deps.me
+        self._store = deps.files
+        self._helper = deps.worker
+        self._links = deps.links
         self._chunk_bytes = settings.snapshot_chunk_bytes
         self._window = settings.snapshot_chunk_bytes * settings.snapshot_credits
         self._receivers = settings.snapshot_receivers
-        self._report = ports.report
-        self._clock = ports.clock
-        self.quota = Quota(self._store.pace.bytes_per_second, self._chunk_bytes)
-        self._open_state = ports.open_state
-        self._idle_seconds = ports.snapshot_idle_seconds
-        self.builder = SnapshotBuilder(ports, state, doubt, failed=self._not_built)
+        self._report = deps.report
+        self._clock = deps.clock
+        self.quota = Budget(self._store.pace.bytes_per_second, self._chunk_bytes)
+        self._open_state = deps.open_state
+        self._idle_seconds = deps.snapshot_idle_seconds
+        self.builder = SnapshotBuilder(deps, state, doubt, failed=self._not_built)
         # Whether `turn` must be called in each turn of the loop. Else ten times a second is enough.
         self.active = True
         self._transfers: dict[ServerId, _Transfer] = {}

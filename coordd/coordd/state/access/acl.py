@@ -33,7 +33,7 @@ _ETCD_USERS = "etcd"
 _POLICY_IDS = UUID("7f1c8c0e-5a0e-4f0e-9d0a-0c6f5a4b1d11")
 """Namespace for the ids of policies from feature level 1, which are computed from their names."""
 _LONGEST_SEALED = 1_024
-_MOST_DATACENTERS = 64
+_MAX_DATACENTERS = 64
 
 
 # --- the beginning ----------------------------------------------------------------------------------------------------
@@ -52,7 +52,7 @@ def default_policy(rows: Rows) -> Default:
 
 def start(rows: Rows, command: AclBootstrap | acl.AclStart) -> Done:
     """Make the first management token. `AclBootstrap` is the command of feature level 1."""
-    demand_startable(rows, command)
+    require_startable(rows, command)
     accessor = command.accessor
     description = command.description if isinstance(command, acl.AclStart) else "Bootstrap Token"
     rows.tokens.put(_token(rows, AclPutToken(accessor, command.secret_hash, (), description, True)))
@@ -70,7 +70,7 @@ def start(rows: Rows, command: AclBootstrap | acl.AclStart) -> Done:
     return Done(rows.index)
 
 
-def demand_startable(rows: Rows, command: AclBootstrap | acl.AclStart) -> None:
+def require_startable(rows: Rows, command: AclBootstrap | acl.AclStart) -> None:
     """Raises: Refused if the first management token was made already, or the command is invalid."""
     before = started(rows)
     if before and isinstance(command, AclBootstrap):
@@ -136,8 +136,8 @@ def set_policy(rows: Rows, command: acl.AclSetPolicy) -> Done:
     check_name("policy name", command.name, strict=True)
     check_text("description", command.description, 1024)
     check_text("rules as written", command.text, 2 * 64 * 1024)
-    if len(command.datacenters) > _MOST_DATACENTERS:
-        raise Refused("invalid", f"a policy names at most {_MOST_DATACENTERS} datacenters")
+    if len(command.datacenters) > _MAX_DATACENTERS:
+        raise Refused("invalid", f"a policy names at most {_MAX_DATACENTERS} datacenters")
     for datacenter in command.datacenters:
         check_name("datacenter", datacenter)
     _check_rules(rows, command.rules)
@@ -281,7 +281,7 @@ def delete_token(rows: Rows, command: AclDeleteToken) -> Done:
     old = rows.tokens.get(command.accessor)
     if old is None:
         return Done(rows.index)
-    demand_management_beside(rows, {command.accessor})
+    require_management_beside(rows, {command.accessor})
     _drop_token(rows, command.accessor)
     return Done(rows.index)
 
@@ -298,9 +298,9 @@ def expire_tokens(rows: Rows, command: acl.AclExpireTokens) -> Done:
     return Done(rows.index)
 
 
-def next_expiry(rows: Rows, most: int = 0) -> list[tuple[int, str, int]]:
+def next_expiry(rows: Rows, maximum: int = 0) -> list[tuple[int, str, int]]:
     """Return the next tokens to expire: time, accessor and create index of each."""
-    found = rows.token_details.select("WHERE expires > 0 ORDER BY expires, accessor LIMIT ?", (most,))
+    found = rows.token_details.select("WHERE expires > 0 ORDER BY expires, accessor LIMIT ?", (maximum,))
     return [(row.expires, row.accessor, rows.tokens.need(row.accessor).create_index) for row in found]
 
 
@@ -359,7 +359,7 @@ def _write_token(rows: Rows, command: AclPutToken) -> None:
     elif old is None or command.secret_hash:
         _check_secret(rows, command.accessor, command.secret_hash)
     if not command.management:
-        demand_management_beside(rows, {command.accessor})
+        require_management_beside(rows, {command.accessor})
     rows.tokens.put(_token(rows, command))
     rows.touch("acl")
 
@@ -392,7 +392,7 @@ def _check_secret(rows: Rows, accessor: str, secret_hash: bytes) -> None:
         raise Refused("conflict", "another token has this secret; draw a new one")
 
 
-def demand_management_beside(rows: Rows, tokens: Set[str]) -> None:
+def require_management_beside(rows: Rows, tokens: Set[str]) -> None:
     """Raises: Refused if the last management tokens are among these."""
     managing = set(map(str, rows.tokens.column("accessor", "WHERE management = 1")))
     if rows.acl_enabled and managing and managing <= tokens:

@@ -24,7 +24,7 @@ _nodes = msgspec.json.Decoder(tuple[NodeIdentity, ...]).decode
 _templates = msgspec.json.Decoder(tuple[TemplatedPolicy, ...]).decode
 
 
-class Rights(NamedTuple):
+class Permissions(NamedTuple):
     management: bool
     rules: tuple[str, ...]
     """The rules of the policies, in the order of their names, then those of the identities."""
@@ -53,17 +53,17 @@ def sources_of(rows: Rows, token: TokenRow) -> tuple[Source, ...]:
     return tuple(found)
 
 
-def rights_of(rows: Rows, token: TokenRow | None) -> Rights:
+def permissions_of(rows: Rows, token: TokenRow | None) -> Permissions:
     """Return what a token may do. `None` stands for a token that does not exist."""
     default = default_policy(rows)
     if token is None:
-        return Rights(False, (), default)
+        return Permissions(False, (), default)
     sources = sources_of(rows, token)
     of_policies = {one.policy: one.rules for one in sources if one.policy and one.rules}
     policies = tuple(sorted(of_policies))
-    texts = [of_policies[name] for name in policies] + [one.rules for one in sources if not one.policy]
+    strings = [of_policies[name] for name in policies] + [one.rules for one in sources if not one.policy]
     management = bool(token.management) or is_management(rows, sources)
-    return Rights(management, tuple(texts), default, policies)
+    return Permissions(management, tuple(strings), default, policies)
 
 
 def is_management(rows: Rows, sources: Iterable[Source]) -> bool:
@@ -132,10 +132,10 @@ class Authorizers:
             token: TokenRow | None = tokens[0]
         else:
             token = self._rows.tokens.get(ANONYMOUS)
-        rights = rights_of(self._rows, token)
-        rules = [parse_rules(text) for text in rights.rules]
+        permissions = permissions_of(self._rows, token)
+        rules = [parse_rules(text) for text in permissions.rules]
         accessor = token.accessor if token is not None and hashed else ""
         authorizer = Authorizer(
-            rules, management=rights.management, default=rights.default, accessor=accessor or ANONYMOUS
+            rules, management=permissions.management, default=permissions.default, accessor=accessor or ANONYMOUS
         )
         return accessor, authorizer

@@ -20,13 +20,13 @@ from coordd.state.topics import fold
 
 _PROOFS = 9
 """The feature level from which on a host can prove that it is the same one."""
-_MOST_PROOFS = 20
-_MOST_NAMED = 3
+_MAX_PROOFS = 20
+_MAX_NAMED = 3
 
 
 def enrol(rows: Rows, command: AclEnrol) -> Done:
     check_name("node name", command.node, strict=True)
-    joining = demand_join_token(rows, command)
+    joining = require_join_token(rows, command)
     if len(command.secret_hash) != acl.HASH_BYTES:
         raise Refused("invalid", "a secret's hash has 32 bytes")
     known = rows.tokens.get(command.accessor)
@@ -35,13 +35,13 @@ def enrol(rows: Rows, command: AclEnrol) -> Done:
     if rows.feature_level >= 4 and not acl.accessor_is_free(rows, command.accessor):
         raise Refused("conflict", "Provided AccessorID is already in use")
     if rows.feature_level < _PROOFS:
-        _demand_free(rows, command.node)
+        _require_free(rows, command.node)
         return _create(rows, command, joining)
     with rows.all_or_nothing():
         if _is_proved(rows, command):
             _delete_tokens(rows, command.node)
         else:
-            _demand_free(rows, command.node)
+            _require_free(rows, command.node)
         return _create(rows, command, joining)
 
 
@@ -57,7 +57,7 @@ def _create(rows: Rows, command: AclEnrol, joining: TokenDetailsRow) -> Done:
     return done
 
 
-def demand_join_token(rows: Rows, command: AclEnrol) -> TokenDetailsRow:
+def require_join_token(rows: Rows, command: AclEnrol) -> TokenDetailsRow:
     joining = rows.token_details.get(command.by)
     if joining is None or joining.method not in (JOIN, JOIN_ONCE):
         raise Refused("denied", "this is no join token; `coordctl acl join-token` makes one")
@@ -67,8 +67,8 @@ def demand_join_token(rows: Rows, command: AclEnrol) -> TokenDetailsRow:
 def _is_proved(rows: Rows, command: AclEnrol) -> bool:
     """Return whether the sender proves to be the node that has this name. Raises: Refused if it is
     on the same host, but that node's agent is not dead."""
-    if len(command.proofs) > _MOST_PROOFS:
-        raise Refused("invalid", f"an agent has at most {_MOST_PROOFS} proofs")
+    if len(command.proofs) > _MAX_PROOFS:
+        raise Refused("invalid", f"an agent has at most {_MAX_PROOFS} proofs")
     found = rows.nodes.select("WHERE node = ? COLLATE NOCASE", (command.node,))
     if not found:
         return False
@@ -100,7 +100,7 @@ def _details_for(rows: Rows, node: str, method: str) -> list[TokenDetailsRow]:
     return [row for row in found if any(fold(one.node) == fold(node) for one in grants_of("[]", row).nodes)]
 
 
-def _demand_free(rows: Rows, node: str) -> None:
+def _require_free(rows: Rows, node: str) -> None:
     """Raises: Refused if the name of the node is taken: a join token must not speak for any host.
     Below level 4 the name of a dead node is free, and one that only stands in tokens made by hand.
     """
@@ -122,7 +122,7 @@ def _demand_free(rows: Rows, node: str) -> None:
 
 def _explain(node: str, holders: list[TokenDetailsRow], is_known: bool, is_dead: bool) -> str:
     """Return why a name is not given to an agent without proof, and all that makes it free."""
-    remedies = [f"`coordctl acl token delete {one.accessor}`" for one in holders[:_MOST_NAMED]]
+    remedies = [f"`coordctl acl token delete {one.accessor}`" for one in holders[:_MAX_NAMED]]
     remedies += [f"`coordctl nodes deregister {node}`"] if is_known else []
     state = "is taken, and its agent lives" if is_known and not is_dead else "is taken"
     first = "deregister it first" if is_known else "delete its token first"

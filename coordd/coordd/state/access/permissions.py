@@ -38,10 +38,10 @@ class Permission(NamedTuple):
     within: Span = EVERYTHING
     """With `prefix`: only keys in this range count."""
 
-    def demand(self, authorizer: Authorizer) -> None:
+    def require(self, authorizer: Authorizer) -> None:
         """Raises: DeniedError if the token lacks the permission."""
         if not self.granted(authorizer):
-            authorizer.demand(self.resource, self.name, self.access, prefix=self.prefix)
+            authorizer.require(self.resource, self.name, self.access, prefix=self.prefix)
 
     def granted(self, authorizer: Authorizer) -> bool:
         if self.node and authorizer.allows("node", self.node, "write"):
@@ -57,9 +57,9 @@ class _Found(Permission):
 
     told: tuple[str, str]
 
-    def demand(self, authorizer: Authorizer) -> None:
+    def require(self, authorizer: Authorizer) -> None:
         if not self.granted(authorizer):
-            authorizer.demand(self.resource, self.name, self.access, told=self.told)
+            authorizer.require(self.resource, self.name, self.access, told=self.told)
 
 
 class Moving(Permission):
@@ -354,7 +354,7 @@ def refused_steps(
     for number, step in enumerate(_judged(steps)):
         try:
             for one in needed(step):
-                one.demand(authorizer)
+                one.require(authorizer)
         except DeniedError as error:
             refused.append(query.StepError(number, "denied", error.text))
     return tuple(refused)

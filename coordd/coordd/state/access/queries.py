@@ -8,7 +8,7 @@ from coordd.messages import acl_query
 from coordd.messages import query as q
 from coordd.messages.acl import Grants
 from coordd.state.access.acl import default_policy, password_salt, policy_id
-from coordd.state.access.authorizers import grants_of, is_management, rights_of, sources_of
+from coordd.state.access.authorizers import grants_of, is_management, permissions_of, sources_of
 from coordd.state.access.schema import PolicyRow, RoleRow, TokenRow
 from coordd.state.events.wall_clock import WallClock
 from coordd.state.rows import Rows, from_json
@@ -33,10 +33,12 @@ def own_token(rows: Rows, query: acl_query.OwnToken, authorizer: Authorizer, acc
 
 def resolve_token(rows: Rows, query: q.ResolveToken, authorizer: Authorizer, accessor: str) -> q.TokenRules:
     """Return what the asking token may do. The asker adds the secret."""
-    rights = rights_of(rows, rows.tokens.get(accessor or ANONYMOUS))
+    permissions = permissions_of(rows, rows.tokens.get(accessor or ANONYMOUS))
     enabled = rows.acl_enabled > 0
-    names = rights.policies if query.with_names else ()
-    return q.TokenRules(accessor, enabled, rights.management, rights.rules, rights.default, names, password_salt(rows))
+    names = permissions.policies if query.with_names else ()
+    return q.TokenRules(
+        accessor, enabled, permissions.management, permissions.rules, permissions.default, names, password_salt(rows)
+    )
 
 
 def explain_tokens(rows: Rows, query: acl_query.ExplainTokens, authorizer: Authorizer, accessor: str) -> q.QueryResult:

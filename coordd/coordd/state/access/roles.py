@@ -7,7 +7,7 @@ import msgspec
 from coordd.messages import acl
 from coordd.messages.command import Done
 from coordd.messages.entry import UNREADABLE
-from coordd.state.access.acl import check_grants, demand_management_beside, identity_columns, links_column
+from coordd.state.access.acl import check_grants, identity_columns, links_column, require_management_beside
 from coordd.state.access.schema import AuthMethodRow, BindingRuleRow, RoleRow
 from coordd.state.file.tables import Table
 from coordd.state.limits import Refused, check_name, check_text
@@ -65,7 +65,7 @@ def remove_method(rows: Rows, command: acl.AclRemoveMethod) -> Done:
         return Done(rows.index)
     tokens = set(map(str, rows.token_details.column("accessor", "WHERE method = ?", (command.name,))))
     if rows.feature_level >= 7:
-        demand_management_beside(rows, tokens)
+        require_management_beside(rows, tokens)
     rows.auth_methods.delete(command.name)
     for rule in rows.binding_rules.select("WHERE method = ? ORDER BY id", (command.name,)):
         rows.binding_rules.delete(rule.id)

@@ -1,7 +1,7 @@
 """Checks that the columns of archived rows can be read: JSON, rules, and words from a fixed set.
 
 An archive that was made by hand may contain other texts, and then every query for these rows would
-fail. So whoever reads an archive calls `demand_readable`, and so does a leader before it proposes
+fail. So whoever reads an archive calls `require_readable`, and so does a leader before it proposes
 the rows. Commands never call it: a server of another version might judge differently.
 """
 
@@ -21,7 +21,7 @@ from coordd.messages.command import CheckStatus, FieldValue, SessionBehavior
 from coordd.messages.entry import UNREADABLE
 from coordd.messages.keyspace import SetHistory
 from coordd.messages.prepared_query import PreparedQuery
-from coordd.messages.timeline import MOST_ROWS, Before, BringPast
+from coordd.messages.timeline import MAX_ROWS, Before, BringPast
 from coordd.state.backups import export
 from coordd.state.events.wall_clock import WallClock
 from coordd.state.keys.schema import KeyHistoryRow
@@ -41,7 +41,7 @@ def _one_of(words: Any) -> Reader:
     return partial(msgspec.convert, type=words)
 
 
-_TEXTS, _MAP = _json(tuple[str, ...]), _json(dict[str, str])
+_STRINGS, _MAP = _json(tuple[str, ...]), _json(dict[str, str])
 _IDENTITIES: Mapping[str, Reader] = {
     "services": _json(tuple[ServiceIdentity, ...]),
     "nodes": _json(tuple[NodeIdentity, ...]),
@@ -55,24 +55,24 @@ READERS: Mapping[str, Mapping[str, Reader]] = {
     "later_fields": {"fields": _json(dict[str, FieldValue])},
     "nodes": {"meta": _MAP, "tagged_addresses": _MAP},
     "policies": {"rules": parse_rules},
-    "policy_details": {"datacenters": _TEXTS},
+    "policy_details": {"datacenters": _STRINGS},
     "prepared_queries": {"definition": _json(PreparedQuery)},
-    "roles": {**_IDENTITIES, "policies": _TEXTS},
-    "services": {"tags": _TEXTS, "meta": _MAP, "tagged_addresses": _json(dict[str, tuple[str, int]])},
-    "sessions": {"behavior": _one_of(SessionBehavior), "node_checks": _TEXTS, "service_checks": _TEXTS},
+    "roles": {**_IDENTITIES, "policies": _STRINGS},
+    "services": {"tags": _STRINGS, "meta": _MAP, "tagged_addresses": _json(dict[str, tuple[str, int]])},
+    "sessions": {"behavior": _one_of(SessionBehavior), "node_checks": _STRINGS, "service_checks": _STRINGS},
     "settings": {"value": _json(Autopilot)},
-    "token_details": {**_IDENTITIES, "roles": _TEXTS},
-    "tokens": {"policies": _TEXTS},
+    "token_details": {**_IDENTITIES, "roles": _STRINGS},
+    "tokens": {"policies": _STRINGS},
 }
 """The columns that can't contain every text, by table. `check_details` and `service_details` are
 missing: earlier versions accepted any text there, and their backups must be restored. Code that
 shows these columns leaves out what it can't read."""
 
 
-def demand_readable(portion: Portion) -> None:
+def require_readable(chunk: Portion) -> None:
     """Check all rows of a portion. Raises: InvalidError that names the table, row and column.
     Tables that this version does not know are judged when the rows are applied."""
-    for table, rows in portion:
+    for table, rows in chunk:
         if table not in ARCHIVED:
             continue
         kind, facts = TABLES[table]
@@ -99,7 +99,7 @@ def past(rows: Callable[[str], Iterable[tuple[Any, ...]]]) -> Iterator[BringPast
         Before(clock(one.time), one.kind, one.name, one.what, one.node, one.service, one.text) for one in happened
     )
     first = 1
-    while some := tuple(islice(before, MOST_ROWS)):
+    while some := tuple(islice(before, MAX_ROWS)):
         yield BringPast(first, some)
         first += len(some)
 

@@ -19,8 +19,8 @@ from coordd.state.limits import Limits
 from coordd.state.rows import Rows
 from coordd.state.schema import ARCHIVED
 
-_PORTION_BYTES = 512 * 1024
-_PORTION_ROWS = 2_000
+_CHUNK_BYTES = 512 * 1024
+_CHUNK_ROWS = 2_000
 _ROW_BYTES = 64
 _LARGEST = 1 << 63
 
@@ -69,17 +69,17 @@ class Export:
         self._tables = [table for table in rows.tables if table.name in ARCHIVED]
         if whole:
             self._tables += [table for table in rows.tables if table.name not in ARCHIVED]
-        self._portions = self._read()
+        self._chunks = self._read()
 
     def next(self) -> bytes:
         """Return the next portion, or b"" at the end. Raises: StorageError, DamagedError."""
         try:
-            return next(self._portions, b"")
+            return next(self._chunks, b"")
         except FAILURES as error:
             raise storage_error(error, done="read") from error
 
     def close(self) -> None:
-        self._portions.close()
+        self._chunks.close()
         self._connection.close()
 
     def _read(self) -> Generator[bytes]:
@@ -89,12 +89,12 @@ class Export:
             size = 0
             for row in table.rows():
                 more = _ROW_BYTES + sum(len(value) for value in row if not isinstance(value, int))
-                if rows and more >= _PORTION_BYTES:  # together they could be too large for a command
+                if rows and more >= _CHUNK_BYTES:  # together they could be too large for a command
                     yield _encode(((table.name, rows),))
                     rows, size = [], 0
                 rows.append(row)
                 size += more
-                if size >= _PORTION_BYTES or len(rows) >= _PORTION_ROWS:
+                if size >= _CHUNK_BYTES or len(rows) >= _CHUNK_ROWS:
                     yield _encode(((table.name, rows),))
                     rows, size = [], 0
             if rows:

@@ -14,7 +14,7 @@ from coordd.state.machine import PAGE_CACHE_MIB, Machine
 from coordd.state.rows import Rows
 
 
-def load(path: Path, portions: Iterable[bytes]) -> Machine:
+def load(path: Path, chunks: Iterable[bytes]) -> Machine:
     """Create the file `path`, which must not exist yet. Raises: InvalidError, StorageError."""
     Machine.open(str(path)).close()
     connection = connect(str(path), PAGE_CACHE_MIB)
@@ -22,8 +22,8 @@ def load(path: Path, portions: Iterable[bytes]) -> Machine:
         connection.execute("BEGIN IMMEDIATE")
         rows = Rows(connection, Limits())
         tables = {table.name: table for table in rows.tables}
-        for portion in portions:
-            for name, found in _decode(portion):
+        for chunk in chunks:
+            for name, found in _decode(chunk):
                 if (table := tables.get(name)) is None:
                     raise InvalidError(f"this version knows no table {name[:64]!a}")
                 for row in found:
@@ -42,8 +42,8 @@ def load(path: Path, portions: Iterable[bytes]) -> Machine:
     return Machine.open(str(path))
 
 
-def _decode(portion: bytes) -> Iterable[tuple[str, Iterable[tuple[Any, ...]]]]:
+def _decode(chunk: bytes) -> Iterable[tuple[str, Iterable[tuple[Any, ...]]]]:
     try:
-        return archived.decode(portion)
+        return archived.decode(chunk)
     except UNREADABLE as error:
         raise InvalidError("the portion can't be read") from error

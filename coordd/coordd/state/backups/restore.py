@@ -95,12 +95,12 @@ def begin(rows: Rows, command: BeginRestore) -> Done:
 def add(rows: Rows, command: RestoreRows) -> Done:
     under_way = _under_way(rows, command.id, command.number)
     try:
-        portion = export.decode(command.data)
+        chunk = export.decode(command.data)
     except UNREADABLE as error:
         raise Refused("invalid", "the portion can't be read") from error
-    if sum(len(found) for _, found in portion) > rows.limits.rows_for_one_command:
+    if sum(len(found) for _, found in chunk) > rows.limits.rows_for_one_command:
         raise Refused("invalid", "too many rows in one portion")
-    fitted = [(name, [_fit(rows, name, row, under_way.begun) for row in found]) for name, found in portion]
+    fitted = [(name, [_fit(rows, name, row, under_way.begun) for row in found]) for name, found in chunk]
     for name, found in fitted:
         for row in found:
             rows.staged[name].put(row)
@@ -206,12 +206,12 @@ def _exchange(rows: Rows, access_control: bool) -> None:
             raise Refused("invalid", "two rows of the archive exclude each other") from error
 
 
-def _under_way(rows: Rows, restore: str, portions: int) -> RestoreRow:
+def _under_way(rows: Rows, restore: str, chunks: int) -> RestoreRow:
     row = rows.restores.get(_UNDER_WAY)
     if row is None or row.id != restore:
         raise Refused("not-found", "no such restore is under way: another one may have taken its place")
-    if row.portions != portions:
-        raise Refused("conflict", f"{row.portions} portions of this restore are here, not {portions}")
+    if row.portions != chunks:
+        raise Refused("conflict", f"{row.portions} portions of this restore are here, not {chunks}")
     return row
 
 

@@ -37,7 +37,7 @@ from coordd.state.rows import Rows, from_json, to_json
 from coordd.state.schema import DatacenterRow, DatacenterTokenRow, InvitationRow, OfferRow
 from coordd.state.topics import fold
 
-MOST_DATACENTERS, MOST_INVITATIONS, MOST_SERVERS = 64, 64, 32
+MAX_DATACENTERS, MAX_INVITATIONS, MAX_SERVERS = 64, 64, 32
 _HASH_BYTES, _KEY_LENGTH, _TEXT_LENGTH = 32, 40, 256
 _POLICY = "datacenter-"
 
@@ -52,8 +52,8 @@ def invite(rows: Rows, command: InviteDatacenter) -> Done:
         rows.invitations.delete(old.secret_sha256)
         rows.offers.delete(old.secret_sha256)
     hashed = command.secret_hash.hex()
-    if rows.invitations.count >= MOST_INVITATIONS and rows.invitations.get(hashed) is None:
-        raise Refused("busy", f"{MOST_INVITATIONS} invitations are open: wait until one is over")
+    if rows.invitations.count >= MAX_INVITATIONS and rows.invitations.get(hashed) is None:
+        raise Refused("busy", f"{MAX_INVITATIONS} invitations are open: wait until one is over")
     if rows.invitations.get(hashed) is None:
         if command.offer is not None:
             acl.check_offer(rows, command.offer.accessor, command.offer.rules)
@@ -63,7 +63,7 @@ def invite(rows: Rows, command: InviteDatacenter) -> Done:
 
 
 def join(rows: Rows, command: JoinDatacenter) -> Done:
-    old = demand_joinable(rows, command)
+    old = require_joinable(rows, command)
     if rows.feature_level >= 9:
         if old is not None and command.secret:
             return Done(rows.index)  # a guest repeats what it has said, after a lost answer
@@ -87,7 +87,7 @@ def _row_of(command: JoinDatacenter, created: int, modified: int) -> DatacenterR
     return DatacenterRow(command.name, command.cluster_id, servers, command.known_as, command.token, created, modified)
 
 
-def demand_joinable(rows: Rows, command: JoinDatacenter, clocks: int = 0) -> DatacenterRow | None:
+def require_joinable(rows: Rows, command: JoinDatacenter, clocks: int = 0) -> DatacenterRow | None:
     """Return what is known of the other cluster. Before it proposes the command, the leader passes
     the date of the `clocks`, which is ahead of the state's after a downtime. Raises: Refused if
     the cluster may not be joined like this."""
@@ -114,10 +114,10 @@ def demand_joinable(rows: Rows, command: JoinDatacenter, clocks: int = 0) -> Dat
         if row.cluster_id != command.cluster_id and fold(row.name) == fold(command.name):
             raise Refused("conflict", f"another cluster is joined as {row.name}: leave that first")
         old = row if row.name == command.name else old
-    if old is None and rows.datacenters.count >= MOST_DATACENTERS:
-        raise Refused("busy", f"at most {MOST_DATACENTERS} datacenters can be joined")
+    if old is None and rows.datacenters.count >= MAX_DATACENTERS:
+        raise Refused("busy", f"at most {MAX_DATACENTERS} datacenters can be joined")
     if rows.feature_level >= 9:
-        _demand_new_name(rows, command, old, invitation)
+        _require_new_name(rows, command, old, invitation)
     elif old is not None and invitation is not None and not invitation.used_by:
         keys = {key for _, key in from_json(old.servers)}
         if not keys.issuperset(one.public_key for one in command.servers):
@@ -135,7 +135,7 @@ def _namesake(name: str) -> Refused:
     return Refused("conflict", f"both clusters are named {name}: change `cluster_name` of one of them")
 
 
-def _demand_new_name(
+def _require_new_name(
     rows: Rows, command: JoinDatacenter, old: DatacenterRow | None, invitation: InvitationRow | None
 ) -> None:
     """Check who has which name already. A guest may only repeat what it said. Raises: Refused."""
@@ -194,7 +194,7 @@ def _unbind(rows: Rows, name: str) -> None:
     """End the token of a datacenter's servers. Raises: Refused if it is the last management token."""
     bound = rows.datacenter_tokens.get(name)
     ended = {bound.accessor} if bound is not None else _left_by_last(rows, name)
-    acl.demand_management_beside(rows, ended)
+    acl.require_management_beside(rows, ended)
     for accessor in sorted(ended):
         acl.delete_token(rows, AclDeleteToken(accessor))
         acl.remove_policy(rows, AclRemovePolicy(accessor))
@@ -252,9 +252,9 @@ def lets_in(rows: Rows, item: InviteDatacenter | JoinDatacenter) -> Permissions:
     an invitation is judged when the command is applied."""
     if isinstance(item, JoinDatacenter) and item.secret:
         return ()
-    gives_rights = item.offer is not None and item.offer.rules
+    gives_permissions = item.offer is not None and item.offer.rules
     changes_token = isinstance(item, JoinDatacenter) and rows.datacenter_tokens.get(item.name) is not None
-    return (*OPERATOR_WRITE(rows, item), *(ACL_WRITE(rows, item) if gives_rights or changes_token else ()))
+    return (*OPERATOR_WRITE(rows, item), *(ACL_WRITE(rows, item) if gives_permissions or changes_token else ()))
 
 
 class _Itself(Permission):
@@ -266,7 +266,7 @@ class _Itself(Permission):
     def granted(self, authorizer: Authorizer) -> bool:
         return authorizer.accessor in self.accessors or super().granted(authorizer)
 
-    def demand(self, authorizer: Authorizer) -> None:
+    def require(self, authorizer: Authorizer) -> None:
         if not self.granted(authorizer):
             name = self.datacenter[:64]
             raise DeniedError(
@@ -340,8 +340,8 @@ def _hashed(secret: bytes) -> str:
 
 
 def _check_servers(servers: tuple[ServerElsewhere, ...]) -> None:
-    if not 1 <= len(servers) <= MOST_SERVERS:
-        raise Refused("invalid", f"a datacenter has 1 to {MOST_SERVERS} servers")
+    if not 1 <= len(servers) <= MAX_SERVERS:
+        raise Refused("invalid", f"a datacenter has 1 to {MAX_SERVERS} servers")
     for one in servers:
         check_name("address of a server", one.address, length=_TEXT_LENGTH)
         if len(one.public_key) != _KEY_LENGTH or not one.public_key.isascii():

@@ -39,9 +39,9 @@ from coordd.state.limits import Refused, check_name, check_text
 from coordd.state.rows import Rows
 from coordd.state.topics import KV
 
-MOST_COPIES = 64
+MAX_COPIES = 64
 _LONGEST_NAME = 256
-_PAGE_BYTES, _MOST_BYTES = 1 << 20, 4 << 20
+_PAGE_BYTES, _MAX_BYTES = 1 << 20, 4 << 20
 """Size of a page, and of the changes of one revision that come together. No write is larger, unless
 it deletes thousands of keys with very long names."""
 _SHOWN_ASIDE, _COUNTED_ASIDE = 1_000, 10_000
@@ -98,21 +98,21 @@ class _Here:
     def remove(self, key: str) -> None:
         kv.remove(self._rows, key)
 
-    def between(self, first: str, end: str | None, most: int) -> list[str]:
+    def between(self, first: str, end: str | None, maximum: int) -> list[str]:
         end = prefix_end(self._prefix) if end is None else end
         where, bounds, in_order = keys_within(self._rows, first, end, self._rows.kv)
         tail = f"WHERE {where} ORDER BY {in_order} LIMIT ?"
-        found = self._rows.kv.column("key", tail, (*bounds, most + len(self._ending)))
-        return [str(key) for key in found if key not in self._ending][:most]
+        found = self._rows.kv.column("key", tail, (*bounds, maximum + len(self._ending)))
+        return [str(key) for key in found if key not in self._ending][:maximum]
 
     def set_aside(self, key: str, held: Held | None) -> None:
         at = held.modify_index if held is not None else self.deleted_at(key)
         value, flags = (held.value, held.flags) if held is not None else (b"", 0)
         self._rows.kept_aside.put(AsideRow(key, at, int(held is None), kv.signed(flags), value))
 
-    def doubts(self, most: int) -> list[str]:
+    def doubts(self, maximum: int) -> list[str]:
         tail = "WHERE prefix = ? ORDER BY key LIMIT ?"
-        return [str(key) for key in self._rows.copy_doubts.column("key", tail, (self._prefix, most))]
+        return [str(key) for key in self._rows.copy_doubts.column("key", tail, (self._prefix, maximum))]
 
     def doubt_count(self) -> int:
         return self._rows.copy_doubts.scalar("count(*)", "WHERE prefix = ?", (self._prefix,))
@@ -138,12 +138,12 @@ def _need(rows: Rows, prefix: str) -> CopyRow:
     return copy
 
 
-def _demand_room(rows: Rows, prefix: str) -> None:
+def _require_room(rows: Rows, prefix: str) -> None:
     check_text("prefix", prefix, rows.limits.key_bytes)
     if "\0" in prefix:
         raise Refused("invalid", "a prefix has no NUL")
-    if rows.copies.get(prefix) is None and rows.copies.count >= MOST_COPIES:
-        raise Refused("busy", f"at most {MOST_COPIES} prefixes can be followed")
+    if rows.copies.get(prefix) is None and rows.copies.count >= MAX_COPIES:
+        raise Refused("busy", f"at most {MAX_COPIES} prefixes can be followed")
     if other := mirror_rules.overlapping(prefix, map(str, rows.copies.column("prefix", "ORDER BY prefix"))):
         raise Refused("conflict", f"{other[:64]!a} has to do with another datacenter already, and overlaps")
 
@@ -151,7 +151,7 @@ def _demand_room(rows: Rows, prefix: str) -> None:
 def follow(rows: Rows, command: m.FollowKeys) -> Done:
     if rows.datacenters.get(command.source) is None:
         raise Refused("not-found", f"no datacenter {command.source[:64]!a} is joined")
-    _demand_room(rows, command.prefix)
+    _require_room(rows, command.prefix)
     epoch = groups.known_epoch(rows, command.prefix, command.source)
     here, copy = _Here(rows, command.prefix), rows.copies.get(command.prefix)
     if copy is None:
@@ -188,10 +188,10 @@ def unfollow(rows: Rows, command: m.UnfollowKeys) -> Done:
     copy = _need(rows, command.prefix)
     if copy.in_charge and groups.are_together(rows, copy.peer):
         raise Refused("conflict", f"{copy.peer[:64]} has not let go of the keys yet: that ends by itself")
-    doubts = _Here(rows, command.prefix).doubts(rows.portion + 1)
-    for key in doubts[: rows.portion]:
+    doubts = _Here(rows, command.prefix).doubts(rows.chunk + 1)
+    for key in doubts[: rows.chunk]:
         rows.copy_doubts.delete(command.prefix, key)
-    if len(doubts) > rows.portion:
+    if len(doubts) > rows.chunk:
         _keep(rows, copy._replace(stopped="it is being unfollowed: repeat that"))
         return Done(rows.index, ok=False)
     rows.copies.delete(command.prefix)
@@ -207,8 +207,8 @@ def yield_keys(rows: Rows, command: m.YieldKeys) -> Done:
     check_text("lineage", command.lineage)
     if groups.are_together(rows, command.to):
         return _given_up(rows, command)
-    groups.demand_here(rows, KvList(command.prefix))
-    _demand_room(rows, command.prefix)
+    groups.require_here(rows, KvList(command.prefix))
+    _require_room(rows, command.prefix)
     old = rows.copies.get(command.prefix)
     here = _Here(rows, command.prefix)
     new = mirror_rules.yielded(old, command, lineage(rows), here, asks=rows.feature_level < 10)
@@ -225,10 +225,10 @@ def _given_up(rows: Rows, command: m.YieldKeys) -> Done:
     known = rows.copies.get(command.prefix)
     if known is not None and not known.in_charge:
         return Done(rows.index, version=2)  # the keys are on their way back already
-    found = _Here(rows, command.prefix).between(command.prefix, None, rows.portion + 1)
-    for key in found[: rows.portion]:
+    found = _Here(rows, command.prefix).between(command.prefix, None, rows.chunk + 1)
+    for key in found[: rows.chunk]:
         kv.remove(rows, key, moved=True)
-    if len(found) > rows.portion:
+    if len(found) > rows.chunk:
         return Done(rows.index, version=1)
     groups.note_emptied(rows, command.prefix)
     return Done(rows.index, version=2)
@@ -240,7 +240,7 @@ def copy_keys(rows: Rows, command: m.CopyKeys) -> Done:
         return Done(rows.index, ok=False)
     if command.part is None:
         heard_at = copy.heard_at if command.trouble else command.at
-        _keep(rows, copy._replace(trouble=command.trouble[: m.MOST_TROUBLE], heard_at=heard_at))
+        _keep(rows, copy._replace(trouble=command.trouble[: m.MAX_TROUBLE], heard_at=heard_at))
         return Done(rows.index)
     if fault := _fault_of(rows, command.prefix, command.part):
         _keep(rows, copy._replace(trouble=fault))
@@ -277,11 +277,11 @@ def after_restore(rows: Rows) -> None:
 
 def forget_aside(rows: Rows, command: m.ForgetAside) -> Done:
     where, bounds, _ = keys_within(rows, command.prefix, prefix_end(command.prefix))
-    found = rows.kept_aside.select(f"WHERE {where} ORDER BY key, modify_index LIMIT ?", (*bounds, rows.portion + 1))
-    for row in found[: rows.portion]:
+    found = rows.kept_aside.select(f"WHERE {where} ORDER BY key, modify_index LIMIT ?", (*bounds, rows.chunk + 1))
+    for row in found[: rows.chunk]:
         rows.kept_aside.delete(row.key, row.modify_index)
     rows.touch(_TOPIC)
-    return Done(rows.index, ok=len(found) <= rows.portion)
+    return Done(rows.index, ok=len(found) <= rows.chunk)
 
 
 # --- the side in charge -----------------------------------------------------------------------------------------------
@@ -328,14 +328,14 @@ class _There:
             return KvEvents((), after.revision, after.place)  # nothing is copied yet
         found = self._page(end, after.revision, after.place)
         events, size = found.events, 0
-        while found.more and found.place and events and events[0].revision == found.revision and size < _MOST_BYTES:
+        while found.more and found.place and events and events[0].revision == found.revision and size < _MAX_BYTES:
             size += sum(len(event.pair.key) + len(event.pair.value) for event in found.events)
             found = self._page(end, found.revision, found.place)
             events += found.events
         return msgspec.structs.replace(found, events=events)
 
     def _page(self, end: str, revision: int, place: int) -> KvEvents:
-        return mvcc_reads.events(self._rows, ListKvEvents(self._prefix, end, revision, place), *_WITH_ALL_RIGHTS)
+        return mvcc_reads.events(self._rows, ListKvEvents(self._prefix, end, revision, place), *_WITH_ALL_PERMISSIONS)
 
     def changes(self, after: m.CopiedTo) -> tuple[tuple[m.CopiedKey, ...], m.CopiedTo, bool]:
         found = self._events(after)
@@ -356,14 +356,14 @@ class _There:
         return m.CopiedKey(pair.key, None if gone else pair.value, pair.flags)
 
     def page(self, first: str) -> tuple[tuple[m.CopiedKey, ...], str | None]:
-        rows, most = self._rows, mirror_rules.KEYS_AT_ONCE
+        rows, maximum = self._rows, mirror_rules.KEYS_AT_ONCE
         where, bounds, in_order = keys_within(rows, first, prefix_end(self._prefix), rows.kv)
         found = rows.look(
             f"SELECT key, length(value) FROM kv WHERE {where} ORDER BY {in_order} LIMIT ?",  # noqa: S608
-            (*bounds, most + 1),
+            (*bounds, maximum + 1),
         )
         room, shown = _PAGE_BYTES, list[KvRow]()
-        for number, (key, size) in enumerate(found[:most]):
+        for number, (key, size) in enumerate(found[:maximum]):
             room -= size + PAIR_BYTES
             if room < 0 and shown:
                 break
@@ -376,7 +376,7 @@ class _There:
         return tuple(m.CopiedKey(row.key, row.value, kv.unsigned(row.flags)) for row in lasting), following
 
 
-_WITH_ALL_RIGHTS: Any = (None, "")
+_WITH_ALL_PERMISSIONS: Any = (None, "")
 """The authorizer and accessor of a question whose rights were checked."""
 
 

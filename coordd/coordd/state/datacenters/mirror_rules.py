@@ -30,12 +30,12 @@ from typing import NamedTuple, Protocol
 import msgspec
 
 from coordd.messages.key_bytes import bytes_of
-from coordd.messages.mirror import MOST_EPOCHS, CopiedKey, CopiedTo, CopyPart, YieldKeys
+from coordd.messages.mirror import MAX_EPOCHS, CopiedKey, CopiedTo, CopyPart, YieldKeys
 from coordd.state.datacenters.schema import CopyRow
 from coordd.state.limits import Refused
 from coordd.types import Index
 
-MOST_PARTS = 10
+MAX_PARTS = 10
 """At most one in so many keys goes without a question."""
 KEYS_AT_ONCE = 500
 """How many keys one command compares, or deletes after a comparison. That takes a server some 30 ms."""
@@ -68,13 +68,13 @@ class FollowingSide(Protocol):
     def remove(self, key: str) -> None:
         """Delete a key."""
 
-    def between(self, first: str, end: str | None, most: int) -> list[str]:
+    def between(self, first: str, end: str | None, maximum: int) -> list[str]:
         """Return the first keys of a range, in order. It has no end if that is None."""
 
     def set_aside(self, key: str, held: Held | None) -> None:
         """Keep what only this side knew of a key."""
 
-    def doubts(self, most: int) -> list[str]:
+    def doubts(self, maximum: int) -> list[str]:
         """Return the first keys that are in doubt."""
 
     def doubt_count(self) -> int:
@@ -211,7 +211,7 @@ def _with_page(copy: CopyRow, part: CopyPart, here: FollowingSide) -> CopyRow:
     for key in known:
         if key not in there:
             here.doubt(key)
-    if here.doubt_count() * MOST_PARTS > copy.had and not copy.agreed:
+    if here.doubt_count() * MAX_PARTS > copy.had and not copy.agreed:
         return copy._replace(
             stopped=f"more than a tenth of the {copy.had} keys here would go: they are not in {copy.peer}"
         )
@@ -256,7 +256,7 @@ def promoted(copy: CopyRow, cluster: str, *, incomplete: bool = False) -> CopyRo
         raise Refused(
             "conflict", f"the copy of {copy.prefix[:64]!a} is not complete: some of its keys are missing or old"
         )
-    if copy.epoch >= MOST_EPOCHS:
+    if copy.epoch >= MAX_EPOCHS:
         raise Refused("invalid", f"nobody can be promoted after epoch {copy.epoch}: unfollow the prefix")
     return copy._replace(in_charge=1, epoch=copy.epoch + 1, holder=cluster, stopped="", trouble="")
 

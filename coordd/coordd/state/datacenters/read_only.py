@@ -31,14 +31,14 @@ def has_copies(rows: Rows, prefix: str) -> bool:
     return any(one.startswith(prefix) or prefix.startswith(one) for one in copied)
 
 
-def demand_own(rows: Rows, key: str) -> None:
+def require_own(rows: Rows, key: str) -> None:
     if rows.copies.count and key.startswith(rows.copied):
         _refuse(rows, next(prefix for prefix in rows.copied if key.startswith(prefix)))
 
 
-def demand_own_range(rows: Rows, key: str, end: str | None) -> None:
+def require_own_range(rows: Rows, key: str, end: str | None) -> None:
     if end is None:
-        demand_own(rows, key)
+        require_own(rows, key)
         return
     for prefix in rows.copied if rows.copies.count else ():
         if byte_range(key, end).meets(byte_range(prefix, prefix_end(prefix))):

@@ -25,7 +25,7 @@ from msgspec.structs import replace
 from coordd.access.authorizer import Authorizer
 from coordd.messages.command import Done
 from coordd.messages.keyspace import prefix_end
-from coordd.messages.timeline import MOST_ROWS, BringPast, Happening, ListTimeline, NoteLeader, Timeline
+from coordd.messages.timeline import MAX_ROWS, BringPast, Happening, ListTimeline, NoteLeader, Timeline
 from coordd.state.events import wall_clock
 from coordd.state.file.tables import SqlValue
 from coordd.state.keys import mvcc
@@ -94,10 +94,10 @@ def note_leader(rows: Rows, command: NoteLeader) -> Done:
 def bring_past(rows: Rows, command: BringPast) -> Done:
     """Add rows of another cluster before all own ones: as if entry 0 had done all of that."""
     for place, one in enumerate(command.rows, command.first):
-        texts = (one.kind, one.node, one.service, one.name, one.what, one.text)
-        if one.kind not in _KINDS or max(map(len, texts)) > _LONGEST_BEFORE:
+        strings = (one.kind, one.node, one.service, one.name, one.what, one.text)
+        if one.kind not in _KINDS or max(map(len, strings)) > _LONGEST_BEFORE:
             raise Refused("invalid", "a row of the timeline can't be read")
-        rows.timeline.put(TimelineRow(0, place, one.time, *texts))
+        rows.timeline.put(TimelineRow(0, place, one.time, *strings))
     _drop_old(rows)
     if command.history is not None:
         return mvcc.configure(rows, command.history)
@@ -120,13 +120,13 @@ def listed(rows: Rows, query: ListTimeline, authorizer: Authorizer, accessor: st
     """Return a page. Raises: Refused."""
     if sum((bool(query.service), bool(query.node), query.lock is not None, query.key is not None)) > 1:
         raise Refused("invalid", "ask for a service, a node, a lock or a key, not for several of them")
-    most = max(1, min(query.limit, MOST_ROWS))
+    maximum = max(1, min(query.limit, MAX_ROWS))
     if query.key is not None:
-        found = _keys(rows, query, most)
+        found = _keys(rows, query, maximum)
     elif query.lock is not None:
-        found = _holders(rows, query, most, authorizer)
+        found = _holders(rows, query, maximum, authorizer)
     else:
-        found = _events(rows, query, most, authorizer)
+        found = _events(rows, query, maximum, authorizer)
     clock = wall_clock.WallClock(rows)
     shown = tuple(replace(one, time=clock(one.time)) for one in found.rows)
     return Timeline(shown, found.next, clock(found.reached))
@@ -142,7 +142,7 @@ def _mark(text: str, numbers: int) -> tuple[int, ...]:
     return tuple(min(int(one), _LAST) for one in parts[:numbers])
 
 
-def _events(rows: Rows, query: ListTimeline, most: int, authorizer: Authorizer) -> Timeline:
+def _events(rows: Rows, query: ListTimeline, maximum: int, authorizer: Authorizer) -> Timeline:
     where, values = "", tuple[SqlValue, ...]()
     if query.node:
         where, values = "node = ? COLLATE NOCASE AND ", (query.node,)
@@ -153,15 +153,15 @@ def _events(rows: Rows, query: ListTimeline, most: int, authorizer: Authorizer) 
     window, first, end = _window(rows, "timeline", "entry", query.after, _LOOKED_AT)
     found = rows.look(
         f"SELECT {_COLUMNS} FROM timeline WHERE {where}{window} ORDER BY entry DESC, place DESC LIMIT ?",  # noqa: S608
-        (*values, *first, most + 1 if authorizer.unrestricted else -1),
+        (*values, *first, maximum + 1 if authorizer.unrestricted else -1),
     )
     if query.service and not authorizer.allows("service", query.service, "read"):
         found = []  # its nodes' rows would tell where it runs
-    seen = [one for one in map(TimelineRow._make, found) if _is_seen(one, authorizer)][: most + 1]
+    seen = [one for one in map(TimelineRow._make, found) if _is_seen(one, authorizer)][: maximum + 1]
     shown = [
         Happening(one.time, one.entry, one.kind, one.name, one.what, one.node, one.service, one.text) for one in seen
     ]
-    return _page(shown, most, lambda at: f"{seen[at].entry} {seen[at].place}", end)
+    return _page(shown, maximum, lambda at: f"{seen[at].entry} {seen[at].place}", end)
 
 
 def _window(rows: Rows, table: str, entry: str, after: str, size: int) -> tuple[str, tuple[int, ...], _End]:
@@ -182,7 +182,7 @@ def _is_seen(row: TimelineRow, authorizer: Authorizer) -> bool:
     return authorizer.sees(row.node, row.service)
 
 
-def _holders(rows: Rows, query: ListTimeline, most: int, authorizer: Authorizer) -> Timeline:
+def _holders(rows: Rows, query: ListTimeline, maximum: int, authorizer: Authorizer) -> Timeline:
     """Return who took and lost locks. A token that may read all locks with this prefix finds them
     by their names. If there are many, or it may not, the newest rows are looked at, whatever their
     names are. So the number of pages tells nothing about hidden names."""
@@ -196,7 +196,7 @@ def _holders(rows: Rows, query: ListTimeline, most: int, authorizer: Authorizer)
         and len(rows.look(few, (*bounds, _LOOKED_AT + 1))) <= _LOOKED_AT
     )
     also, bounds = (f" AND {within}", bounds) if by_name else ("", ())
-    look = most + 1 if authorizer.unrestricted and (by_name or not prefix) else _LOOKED_AT
+    look = maximum + 1 if authorizer.unrestricted and (by_name or not prefix) else _LOOKED_AT
     time, token, place = _mark(query.after, 3)
     name = query.after.split(" ", 3)[3] if query.after.count(" ") > 2 else ""
     values: list[SqlValue] = []
@@ -213,12 +213,12 @@ def _holders(rows: Rows, query: ListTimeline, most: int, authorizer: Authorizer)
         end = f"{time} {token} {place + bool(before)} ", time
         looked = before or looked
     may_see = cache(lambda kind, name: name.startswith(prefix) and authorizer.allows(kind, name, "read"))
-    seen = [one for one in looked if may_see("key" if one[2] > 1 else "lock", one[3])][: most + 1]
+    seen = [one for one in looked if may_see("key" if one[2] > 1 else "lock", one[3])][: maximum + 1]
     shown = [
         Happening(time, token, "key" if place > 1 else "lock", name, what, text=reason or described(user, session))
         for time, token, place, name, what, user, session, reason in seen
     ]
-    return _page(shown, most, lambda at: " ".join(map(str, seen[at][:4])), end)
+    return _page(shown, maximum, lambda at: " ".join(map(str, seen[at][:4])), end)
 
 
 def described(user: str, session: str) -> str:
@@ -228,7 +228,7 @@ def described(user: str, session: str) -> str:
     return f"{known.user} on {known.host}" + (f" ({known.purpose})" if known.purpose else "")
 
 
-def _keys(rows: Rows, query: ListTimeline, most: int) -> Timeline:
+def _keys(rows: Rows, query: ListTimeline, maximum: int) -> Timeline:
     mvcc.position(rows)
     prefix = query.key or ""
     window, first, end = _window(rows, "key_events", "revision", query.after, _KEYS_SEARCHED)
@@ -236,7 +236,7 @@ def _keys(rows: Rows, query: ListTimeline, most: int) -> Timeline:
     found = rows.look(
         f"SELECT revision, place, time, key, deleted, create_index FROM key_events"  # noqa: S608
         f" WHERE {window} AND {where} ORDER BY revision DESC, place DESC LIMIT ?",
-        (*first, *bounds, most + 1),
+        (*first, *bounds, maximum + 1),
     )
     homes = rows.homes.select("WHERE prefix <> '' AND cluster <> '' ORDER BY prefix") if rows.homes.count else []
 
@@ -251,10 +251,10 @@ def _keys(rows: Rows, query: ListTimeline, most: int) -> Timeline:
     for revision, _, time, key, deleted, created in found:
         what, text = shown_as(key, deleted, created)
         shown.append(Happening(time, revision, "key", key, what, text=text))
-    return _page(shown, most, lambda at: f"{found[at][0]} {found[at][1]}", end)
+    return _page(shown, maximum, lambda at: f"{found[at][0]} {found[at][1]}", end)
 
 
-def _page(shown: list[Happening], most: int, mark: Callable[[int], str], end: _End) -> Timeline:
-    if len(shown) <= most:
+def _page(shown: list[Happening], maximum: int, mark: Callable[[int], str], end: _End) -> Timeline:
+    if len(shown) <= maximum:
         return Timeline(tuple(shown), *end)
-    return Timeline(tuple(shown[:most]), mark(most - 1), shown[most - 1].time)
+    return Timeline(tuple(shown[:maximum]), mark(maximum - 1), shown[maximum - 1].time)

@@ -21,14 +21,14 @@ from coordd.state.rows import Rows
 from coordd.state.schema import ClockRow
 from coordd.types import Term
 
-_MOST_ROWS, _DROPPED_AT_ONCE = 1_024, 64
+_MAX_ROWS, _DROPPED_AT_ONCE = 1_024, 64
 _DATES = 9
 """The feature level from which on dates are compared with what clocks show."""
 
 
 def note(rows: Rows, term: Term, ahead: int) -> None:
     rows.clock.put(ClockRow(rows.now, term, ahead))
-    if rows.clock.count <= _MOST_ROWS:
+    if rows.clock.count <= _MAX_ROWS:
         return
     if rows.feature_level < 11:
         rows.clock.remove_first(lambda _: True, _DROPPED_AT_ONCE)

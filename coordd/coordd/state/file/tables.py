@@ -233,11 +233,11 @@ class Table(Generic[Row]):
         self.count, self.digest = twin.count, twin.digest
         twin.clear()
 
-    def remove_first(self, goes: Callable[[Row], bool], most: int) -> None:
-        """Delete rows in the order of their keys, until `most` are gone or `goes` is false of one."""
+    def remove_first(self, goes: Callable[[Row], bool], maximum: int) -> None:
+        """Delete rows in the order of their keys, until `maximum` are gone or `goes` is false of one."""
         self.flush()
         order = ", ".join(list(self.columns)[: self._width])
-        for found in self._connection.execute(f"{self._select} ORDER BY {order} LIMIT ?", (most,)):
+        for found in self._connection.execute(f"{self._select} ORDER BY {order} LIMIT ?", (maximum,)):
             row, hashed = self._verified(found)
             if not goes(row):
                 break

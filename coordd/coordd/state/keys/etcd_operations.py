@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, TypeAlias, final
 from coordd.access.authorizer import Authorizer
 from coordd.messages.command import KvPut
 from coordd.messages.keyspace import (
-    MOST_OPERATIONS,
+    MAX_OPERATIONS,
     READ_FROM_HISTORY,
     Choice,
     Chosen,
@@ -33,7 +33,7 @@ from coordd.messages.keyspace import (
     parts,
 )
 from coordd.state import views
-from coordd.state.datacenters.read_only import demand_own, demand_own_range
+from coordd.state.datacenters.read_only import require_own, require_own_range
 from coordd.state.keys import kv
 from coordd.state.keys.mvcc import position
 from coordd.state.keys.mvcc_reads import PAIR_BYTES, Room, check_revision, read_range
@@ -45,16 +45,16 @@ from coordd.state.rows import Rows
 from coordd.state.topics import Topic, topic_to_watch
 from coordd.types import Index
 
-_MOST_IN_ALL = 1024
+_MAX_IN_ALL = 1024
 """How many operations and comparisons all branches may have."""
 _MAX_DEPTH, _MAX_DEPTH_BELOW_11 = 64, 8
 """How deep transactions may be nested. The limit stays well within Python's recursion limit."""
-_MOST_PREVIOUS_BYTES = 4 << 20
-_MOST_LOOKED_AT = 100_000
+_MAX_PREVIOUS_BYTES = 4 << 20
+_MAX_LOOKED_AT = 100_000
 """Keys, and events of old revisions, in a transaction's ranges: up to 0.3 s of reading."""
-_MOST_COMPARED_BYTES, _MOST_REPLACED_BYTES = 64 << 20, 256 << 20
+_MAX_COMPARED_BYTES, _MAX_REPLACED_BYTES = 64 << 20, 256 << 20
 """Size of the values that one operation compares or sorts by, and of those that it replaces."""
-_MOST_PASSED_BYTES = 1 << 30
+_MAX_PASSED_BYTES = 1 << 30
 """Size of the values in all ranges of a transaction. To find their ends takes SQLite up to 1 s."""
 _COLUMNS: dict[str, tuple[str, int | str | None]] = {
     "version": ("version", 0),
@@ -95,7 +95,7 @@ def _run_whole(rows: Rows, operation: Operation, index: Index) -> KvOutcome:
         _check_work(rows, operation)
     step = _resolved(rows, operation)
     leaves = list(_leaves(step))
-    _demand_possible(rows, leaves)
+    _require_possible(rows, leaves)
     result = _run(rows, step, Room())
     after = position(rows).revision
     if type(step) is _Taken and after != before and type(leaves[0]) is not Put and rows.feature_level >= 11:
@@ -122,14 +122,14 @@ def _check_form(rows: Rows, operation: Operation) -> None:
     """Raises: Refused if a transaction is too large or too deep, or could change a key twice."""
     if type(operation) is Choice:
         _check_depth(operation, 1, _MAX_DEPTH if rows.feature_level >= 11 else _MAX_DEPTH_BELOW_11)
-        if len(parts(operation)) > _MOST_IN_ALL:
-            raise Refused("invalid", f"a transaction has at most {_MOST_IN_ALL} operations and comparisons in all")
+        if len(parts(operation)) > _MAX_IN_ALL:
+            raise Refused("invalid", f"a transaction has at most {_MAX_IN_ALL} operations and comparisons in all")
         _changed(rows, operation)
 
 
 def _check_work(rows: Rows, operation: Operation) -> None:
     """Raises: Refused if the ranges are too large, whichever branch will be taken."""
-    keys, size, passed = _MOST_LOOKED_AT, _MOST_COMPARED_BYTES, _MOST_PASSED_BYTES
+    keys, size, passed = _MAX_LOOKED_AT, _MAX_COMPARED_BYTES, _MAX_PASSED_BYTES
     for one in parts(operation):
         if type(one) is Put:
             continue
@@ -147,17 +147,17 @@ def _check_work(rows: Rows, operation: Operation) -> None:
             if keys < 0 and type(operation) is Choice:
                 raise Refused(
                     "invalid",
-                    f"the ranges of a transaction have more than {_MOST_LOOKED_AT} keys in all: read them one by one",
+                    f"the ranges of a transaction have more than {_MAX_LOOKED_AT} keys in all: read them one by one",
                 )
             if size < 0:
                 raise Refused(
-                    "invalid", f"more than {_MOST_COMPARED_BYTES >> 20} MiB would be compared: ask for less at once"
+                    "invalid", f"more than {_MAX_COMPARED_BYTES >> 20} MiB would be compared: ask for less at once"
                 )
             passed -= found if rows.feature_level >= 7 else 0
             if passed < 0 and type(operation) is Choice:
                 raise Refused(
                     "invalid",
-                    f"the ranges of a transaction have more than {_MOST_PASSED_BYTES >> 20} MiB in all: read them one by one",
+                    f"the ranges of a transaction have more than {_MAX_PASSED_BYTES >> 20} MiB in all: read them one by one",
                 )
 
 
@@ -166,8 +166,8 @@ def _compares_values(one: Operation | Compare) -> bool:
 
 
 def _check_depth(choice: Choice, depth: int, max_depth: int) -> None:
-    if max(map(len, (choice.compare, choice.success, choice.failure))) > MOST_OPERATIONS:
-        raise Refused("invalid", f"more than {MOST_OPERATIONS} operations or comparisons in one list of a transaction")
+    if max(map(len, (choice.compare, choice.success, choice.failure))) > MAX_OPERATIONS:
+        raise Refused("invalid", f"more than {MAX_OPERATIONS} operations or comparisons in one list of a transaction")
     if depth > max_depth:
         raise Refused("invalid", f"more than {max_depth} transactions inside each other")
     for one in chain(choice.success, choice.failure):
@@ -241,7 +241,7 @@ def _leaves(step: _Step) -> Iterator[ReadRange | Put | DeleteRange]:
         yield step
 
 
-def _demand_possible(rows: Rows, operations: list[ReadRange | Put | DeleteRange]) -> None:
+def _require_possible(rows: Rows, operations: list[ReadRange | Put | DeleteRange]) -> None:
     """Raises: Refused if one of the operations is impossible, or if they change or return too much."""
     attached: dict[str, int] = {}
     deleted = shown = replaced = 0
@@ -257,7 +257,7 @@ def _demand_possible(rows: Rows, operations: list[ReadRange | Put | DeleteRange]
             if one.lease and (old is None or old.session != one.lease):
                 attached[one.lease] = attached.get(one.lease, 0) + 1
             continue
-        demand_own_range(rows, one.key, one.end)
+        require_own_range(rows, one.key, one.end)
         where, bounds, _ = keys_within(rows, one.key, one.end, rows.kv)
         deleted += rows.kv.scalar("count(*)", f"WHERE {where}", bounds)
         if one.previous:
@@ -269,23 +269,23 @@ def _demand_possible(rows: Rows, operations: list[ReadRange | Put | DeleteRange]
     limit = rows.limits.keys_deleted_at_once if rows.feature_level >= 11 else rows.limits.rows_for_one_command
     if deleted > limit:
         raise Refused("invalid", f"more than {limit} keys: delete them in smaller parts")
-    if shown > _MOST_PREVIOUS_BYTES:
+    if shown > _MAX_PREVIOUS_BYTES:
         stays_readable = rows.feature_level >= 11 and shown <= position(rows).keep_bytes // 2
         hint = f"; {READ_FROM_HISTORY}" if stays_readable else ""
-        raise Refused("invalid", f"the previous values have more than {_MOST_PREVIOUS_BYTES >> 20} MiB{hint}")
+        raise Refused("invalid", f"the previous values have more than {_MAX_PREVIOUS_BYTES >> 20} MiB{hint}")
 
 
 def _check_replaced(rows: Rows, size: int) -> None:
-    if size > _MOST_REPLACED_BYTES and rows.feature_level >= 7:
+    if size > _MAX_REPLACED_BYTES and rows.feature_level >= 7:
         raise Refused(
-            "invalid", f"the values there have more than {_MOST_REPLACED_BYTES >> 20} MiB: change them in smaller parts"
+            "invalid", f"the values there have more than {_MAX_REPLACED_BYTES >> 20} MiB: change them in smaller parts"
         )
 
 
 def _check_put(rows: Rows, put: Put) -> KvRow | None:
     """Return the row that a put will replace, or None. Raises: Refused if the put is impossible."""
     kv.check_pair(rows, put.key, put.value or b"", kv.max_large_value(rows))
-    demand_own(rows, put.key)
+    require_own(rows, put.key)
     old = rows.kv.get(put.key)
     if old is None and (put.value is None or put.lease is None):
         raise Refused("not-found", f"key {put.key[:64]!a} does not exist: it has neither value nor lease to keep")

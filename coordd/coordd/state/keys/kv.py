@@ -8,7 +8,7 @@ session and sets `lock_index` to 0, and a delete asks for no session.
 from coordd.messages.command import Done, Fence, KvDelete, KvDeleteTree, KvPut
 from coordd.messages.key_bytes import is_own_text
 from coordd.messages.keyspace import LEASE, prefix_end
-from coordd.state.datacenters.read_only import demand_own, demand_own_range, is_copy, keep_aside
+from coordd.state.datacenters.read_only import is_copy, keep_aside, require_own, require_own_range
 from coordd.state.events import timeline
 from coordd.state.keys import mvcc
 from coordd.state.keys.schema import KvDelayRow, KvRow
@@ -44,7 +44,7 @@ def put(rows: Rows, command: KvPut) -> Done:
     if not 0 <= command.flags <= _MAX_FLAGS:
         raise Refused("invalid", "flags must be an unsigned 64-bit integer")
     if rows.copies.count:
-        demand_own(rows, command.key)
+        require_own(rows, command.key)
     if command.fence is not None:
         _check_fence(rows, command.fence)
     old = rows.kv.get(command.key)
@@ -58,17 +58,17 @@ def put(rows: Rows, command: KvPut) -> Done:
     return Done(rows.index, version=write(rows, command, old, session, lock_index))
 
 
-def check_pair(rows: Rows, key: str, value: bytes, most: int = 0) -> None:
+def check_pair(rows: Rows, key: str, value: bytes, maximum: int = 0) -> None:
     """Raises: Refused if key or value is too long, or etcd's clients would take the key for another
-    one. `most` is the limit of the value, or 0 for Consul's."""
-    most = most or rows.limits.value_bytes
+    one. `maximum` is the limit of the value, or 0 for Consul's."""
+    maximum = maximum or rows.limits.value_bytes
     size = len(key.encode())
     if not size or "\0" in key or (size > rows.limits.key_bytes_below_3 and size > longest_key(rows)):
         raise Refused("invalid", f"a key has 1 to {longest_key(rows)} bytes and no NUL")
     if rows.feature_level >= 7 and not is_own_text(key):
         raise Refused("invalid", "the key has characters that stand for the bytes of others: write those")
-    if len(value) > most:
-        raise Refused("invalid", f"a value has at most {most} bytes")
+    if len(value) > maximum:
+        raise Refused("invalid", f"a value has at most {maximum} bytes")
 
 
 def max_large_value(rows: Rows) -> int:
@@ -149,7 +149,7 @@ def check_held(rows: Rows, session: str, more: int = 1) -> None:
 
 
 def delete(rows: Rows, command: KvDelete) -> Done:
-    demand_own(rows, command.key)
+    require_own(rows, command.key)
     if command.fence is not None:
         _check_fence(rows, command.fence)
     old = rows.kv.get(command.key)
@@ -162,8 +162,8 @@ def delete(rows: Rows, command: KvDelete) -> Done:
 
 
 def delete_tree(rows: Rows, command: KvDeleteTree) -> Done:
-    limit = rows.portion if command.in_parts else rows.limits.rows_for_one_command
-    demand_own_range(rows, command.prefix, prefix_end(command.prefix))
+    limit = rows.chunk if command.in_parts else rows.limits.rows_for_one_command
+    require_own_range(rows, command.prefix, prefix_end(command.prefix))
     where, bounds = prefix_range("key", command.prefix)
     tail = f"WHERE {where} AND modify_index <= ? ORDER BY key LIMIT {limit + 1}"
     keys = rows.kv.column("key", tail, (*bounds, command.until or _LAST_INDEX))
@@ -257,7 +257,7 @@ def is_locked(key: str, session: str) -> bool:
 
 def drop_due_delays(rows: Rows) -> None:
     """Forget lock delays that are over, a limited number at a time."""
-    limit = rows.portion
+    limit = rows.chunk
     for row in rows.kv_delays.select("WHERE delayed_until <= ? ORDER BY delayed_until, key LIMIT ?", (rows.now, limit)):
         rows.kv_delays.delete(row.key)
 

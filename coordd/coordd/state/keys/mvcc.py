@@ -24,10 +24,10 @@ DELETED, MOVED = 1, 2
 _KEYS = "keys"
 _LOOK_EVERY, _DROPPED_AT_ONCE = 256, 512
 """After how many events old ones are looked for, and how many are deleted at most."""
-_LEAST_KEEP_NS = 60 * 10**9
+_MIN_KEEP_NS = 60 * 10**9
 _EVENT_BYTES = 128
 _LONGEST_MS = 1 << 40
-_LEAST_BYTES, _MOST_BYTES = 1 << 20, 1 << 40
+_MIN_BYTES, _MAX_BYTES = 1 << 20, 1 << 40
 
 
 # --- changes ------------------------------------------------------------------------------------------------------------
@@ -56,7 +56,7 @@ def _size(event: KeyEventRow) -> int:
 
 def _drop_old(rows: Rows, at: KeyHistoryRow) -> KeyHistoryRow:
     size = begins = 0
-    too_old, kept_anyway = rows.now - at.keep_ms * 10**6, rows.now - _LEAST_KEEP_NS
+    too_old, kept_anyway = rows.now - at.keep_ms * 10**6, rows.now - _MIN_KEEP_NS
 
     def goes(event: KeyEventRow) -> bool:
         nonlocal size, begins
@@ -79,8 +79,8 @@ def configure(rows: Rows, command: SetHistory) -> Done:
         return Done(rows.index, ok=bool(at.enabled))
     if not 0 <= command.keep_ms <= _LONGEST_MS:
         raise Refused("invalid", f"the history keeps events for 0 to {_LONGEST_MS} ms")
-    if not _LEAST_BYTES <= command.keep_bytes <= _MOST_BYTES:
-        raise Refused("invalid", f"the history keeps {_LEAST_BYTES} to {_MOST_BYTES} bytes")
+    if not _MIN_BYTES <= command.keep_bytes <= _MAX_BYTES:
+        raise Refused("invalid", f"the history keeps {_MIN_BYTES} to {_MAX_BYTES} bytes")
     if at is None and rows.feature_level >= 6:
         lock_claims.close_free_locks(rows)
     if at is None or not (at.enabled and command.enabled):

@@ -26,7 +26,7 @@ _UNSENT_VALUE_DIVISOR = 16
 """A value that `keys_only` leaves out counts with this fraction of its size, because it is still read."""
 _SEARCHED_AT_ONCE = 10_000
 """How many events are searched for those of the range, for one page."""
-_MOST_EVENTS = 1_000
+_MAX_EVENTS = 1_000
 _FEW_EVENTS = 1_000
 """If there are fewer later events, all are searched for those of a range, without the index by key."""
 _FIRST_OF_KEY = KeyEventRow._fields.index("key")
@@ -83,8 +83,8 @@ def read_range(rows: Rows, read: ReadRange, room: Room) -> Range:
     count = _count(rows, read, is_past) if read.count_only or not read.skip else 0
     if read.count_only:
         return Range(count=count)
-    most = max(0, room.left) // PAIR_BYTES + 1
-    with closing(_listed(rows, read, _sources(rows, read, is_past), min(most, read.limit or most) + 1)) as listed:
+    maximum = max(0, room.left) // PAIR_BYTES + 1
+    with closing(_listed(rows, read, _sources(rows, read, is_past), min(maximum, read.limit or maximum) + 1)) as listed:
         wanted = islice(listed, read.limit or None)
         shown, cut = _page(rows, read, wanted, room)
         if cut and read.skip and rows.feature_level >= 11:  # finding `more` would pass the rest for every page
@@ -128,7 +128,7 @@ def _count(rows: Rows, read: ReadRange, is_past: bool) -> int:
     return count
 
 
-def _listed(rows: Rows, read: ReadRange, sources: tuple[_Source, ...], most: int) -> Generator[tuple[Any, ...]]:
+def _listed(rows: Rows, read: ReadRange, sources: tuple[_Source, ...], maximum: int) -> Generator[tuple[Any, ...]]:
     """Yield the key of each pair in the requested order, and its event or 0 if the sources are
     two. In the order of keys SQLite merges them, and reads no more than is consumed."""
     bounds = [(sql, bound) for name, sql in _BOUNDS if (bound := getattr(read, name))]
@@ -147,7 +147,7 @@ def _listed(rows: Rows, read: ReadRange, sources: tuple[_Source, ...], most: int
         sql, first = f"SELECT key, revision, place FROM ({sql})", "first"  # noqa: S608
     order = f"{first} {down}, {in_order}" if first else f"{in_order} {down}"
     rows.flush()
-    return rows.kv.iterate(f"{sql} ORDER BY {order} LIMIT ? OFFSET ?", (*given, most, read.skip))
+    return rows.kv.iterate(f"{sql} ORDER BY {order} LIMIT ? OFFSET ?", (*given, maximum, read.skip))
 
 
 def _sources(rows: Rows, read: ReadRange, is_past: bool) -> tuple[_Source, ...]:
@@ -230,10 +230,10 @@ def _found(rows: Rows, query: ListKvEvents) -> tuple[list[tuple[int, int, str, i
     where, bounds, _ = keys_within(rows, query.key, query.end, column=column)
     found = rows.look(
         f"SELECT revision, place, key, deleted FROM key_events WHERE {behind} AND {where}"  # noqa: S608
-        f" ORDER BY revision, place LIMIT {_MOST_EVENTS + 1}",
+        f" ORDER BY revision, place LIMIT {_MAX_EVENTS + 1}",
         (*since, *bounds),
     )
-    if len(found) > _MOST_EVENTS:
+    if len(found) > _MAX_EVENTS:
         return found[:-1], found[-2][:2]
     return found, last[0] if last else None
 

@@ -24,8 +24,8 @@ from coordd.state.services.catalog import spelled
 from coordd.state.topics import KV, KV_PREFIX, Topic, fold
 from coordd.types import Index
 
-MOST_STEPS = 256
-_MOST_BYTES = MAX_FRAME_BYTES // 4
+MAX_STEPS = 256
+_MAX_BYTES = MAX_FRAME_BYTES // 4
 """Bytes of keys and values that one transaction shows."""
 _ROW_BYTES = 64
 
@@ -110,8 +110,8 @@ def topics(steps: tuple[c.Step, ...]) -> tuple[Topic, ...]:
 
 
 def check_length(steps: tuple[c.Step, ...]) -> None:
-    if len(steps) > MOST_STEPS:
-        raise InvalidError(f"a transaction has at most {MOST_STEPS} steps")
+    if len(steps) > MAX_STEPS:
+        raise InvalidError(f"a transaction has at most {MAX_STEPS} steps")
 
 
 def check_read_only(steps: tuple[c.Step, ...]) -> None:
@@ -132,7 +132,7 @@ def _take(
     """Take one step. What the authorizer hides does not exist for its condition."""
     try:
         if step.expect is not None:
-            _demand(rows, step.expect, authorizer)
+            _require(rows, step.expect, authorizer)
         if step.change is not None and run is not None:
             result = run(step.change)
             if isinstance(result, c.Done) and not result.ok:
@@ -146,7 +146,7 @@ def _take(
 # --- conditions ---------------------------------------------------------------------------------------------------------
 
 
-def _demand(rows: Rows, expect: c.Expect, authorizer: Authorizer) -> None:
+def _require(rows: Rows, expect: c.Expect, authorizer: Authorizer) -> None:
     what = _called(expect)
     if expect.thing == "key":
         pair = rows.kv.get(expect.name)
@@ -224,10 +224,10 @@ def _look_at_keys(rows: Rows, number: int, look: c.Look, shown: _Shown) -> None:
     if not look.value:
         found = [row._replace(value=b"") for row in found]
     shown.size += sum(len(row.key) * 4 + len(row.value) + _ROW_BYTES for row in found)
-    if shown.size > _MOST_BYTES:
+    if shown.size > _MAX_BYTES:
         shown.over_budget = True
         raise Refused(
-            "invalid", f"the transaction shows more than {_MOST_BYTES >> 20} MiB of keys: ask for fewer at once"
+            "invalid", f"the transaction shows more than {_MAX_BYTES >> 20} MiB of keys: ask for fewer at once"
         )
     shown.keys += [(number, pair) for pair in views.pairs(found).pairs]
 

@@ -14,10 +14,10 @@ from coordd.state.rows import Rows
 from coordd.state.schema import LockGrantRow, LockRequestRow, WaiterRow
 from coordd.types import Index
 
-_MOST_SESSIONS = 1_000
+_MAX_SESSIONS = 1_000
 """Sessions that are looked at for one request, which takes some 50 ms."""
-_MOST_WAITS = 10_000
-_MOST_HOLDERS = 64
+_MAX_WAITS = 10_000
+_MAX_HOLDERS = 64
 
 
 def refuse_circle(rows: Rows, asked: LockRequestRow) -> None:
@@ -31,10 +31,8 @@ def refuse_circle(rows: Rows, asked: LockRequestRow) -> None:
         if session in seen:
             continue
         seen.add(session)
-        if len(seen) > _MOST_SESSIONS:
-            raise Refused(
-                "busy", f"more than {_MOST_SESSIONS} sessions wait here: whether there is a circle is unknown"
-            )
+        if len(seen) > _MAX_SESSIONS:
+            raise Refused("busy", f"more than {_MAX_SESSIONS} sessions wait here: whether there is a circle is unknown")
         for request in lock_waits.requests_of(rows, session):
             waits_for += look.blocked_by(request)
 
@@ -43,23 +41,23 @@ def graph(rows: Rows, query: GetLockGraph, authorizer: Authorizer, accessor: str
     found: list[WaiterRow] = []
     for where, bounds in pages.readable(query.prefix, "", authorizer, of="lock"):
         tail = f"{where} ORDER BY name, sequence LIMIT ?"
-        found += rows.lock_waiters.select(tail, (*bounds, _MOST_WAITS + 1 - len(found)))
-    look, waits = _Look(rows, _MOST_HOLDERS), []
-    for waiter in found[:_MOST_WAITS]:
+        found += rows.lock_waiters.select(tail, (*bounds, _MAX_WAITS + 1 - len(found)))
+    look, waits = _Look(rows, _MAX_HOLDERS), []
+    for waiter in found[:_MAX_WAITS]:
         blocked_by = look.blocked_at(lock_waits.wanted_at(rows, waiter), waiter.session, waiter.sequence)
         waits.append(LockWait(waiter.name, waiter.session, tuple(dict.fromkeys(blocked_by))))
     edges: dict[str, list[str]] = {}
     for one in waits:
         edges.setdefault(one.session, []).extend(one.blocked_by)
-    return LockGraph(tuple(waits), tuple(circles(edges)), len(found) > _MOST_WAITS or look.partial)
+    return LockGraph(tuple(waits), tuple(circles(edges)), len(found) > _MAX_WAITS or look.partial)
 
 
 class _Look:
     """Reads the holders of each lock once."""
 
-    def __init__(self, rows: Rows, most: int) -> None:
+    def __init__(self, rows: Rows, maximum: int) -> None:
         self._rows = rows
-        self._most = most
+        self._maximum = maximum
         self._holders: dict[str, list[LockGrantRow]] = {}
         self.partial = False
         """Whether some lock has more holders than were looked at."""
@@ -84,8 +82,8 @@ class _Look:
     def _present(self, name: str) -> list[LockGrantRow]:
         if name not in self._holders:
             found = lock_holders.present(self._rows, name)
-            self.partial = self.partial or len(found) > self._most
-            self._holders[name] = found[: self._most]
+            self.partial = self.partial or len(found) > self._maximum
+            self._holders[name] = found[: self._maximum]
         return self._holders[name]
 
 

@@ -61,13 +61,13 @@ def end(rows: Rows, holder: LockGrantRow, how: LockEnd, reason: str = "", place_
     """Note that somebody no longer holds the lock. Only the last few past holders are kept."""
     if rows.feature_level < 5:
         return
-    most = rows.limits.past_holders_of_one_lock
-    newest = not holder.place_until and rows.now > 0 and most > 0
+    maximum = rows.limits.past_holders_of_one_lock
+    newest = not holder.place_until and rows.now > 0 and maximum > 0
     if newest:  # who held it alone has the highest token: the others are known before anything of this lock has changed
-        _keep_last(rows, holder.name, most - 1)
+        _keep_last(rows, holder.name, maximum - 1)
     rows.lock_grants.put(holder._replace(ended=rows.now, how=how, reason=reason, place_until=place_until))
     if not place_until and not newest:
-        _keep_last(rows, holder.name, most)
+        _keep_last(rows, holder.name, maximum)
     if rows.lock_grants.count > rows.limits.lock_holders:
         # A token that this entry could give again must be known to the next grant; below level 6 one is forgotten.
         known = rows.index - (rows.feature_level >= 6)
@@ -77,9 +77,9 @@ def end(rows: Rows, holder: LockGrantRow, how: LockEnd, reason: str = "", place_
         _forget(rows, which, (known,))
 
 
-def _keep_last(rows: Rows, name: str, most: int) -> None:
+def _keep_last(rows: Rows, name: str, maximum: int) -> None:
     which = f"{_PAST} ORDER BY token DESC LIMIT -1 OFFSET ?"
-    _forget(rows, which, (name, most), lambda one: one.ended > 0)
+    _forget(rows, which, (name, maximum), lambda one: one.ended > 0)
 
 
 def _forget(
@@ -181,7 +181,7 @@ def free_due_places(rows: Rows) -> set[str]:
     if not rows.lock_grants.count:
         return set()
     due = rows.lock_grants.select(
-        "WHERE place_until > 0 AND place_until <= ? ORDER BY place_until, name, token LIMIT ?", (rows.now, rows.portion)
+        "WHERE place_until > 0 AND place_until <= ? ORDER BY place_until, name, token LIMIT ?", (rows.now, rows.chunk)
     )
     for row in due:
         rows.lock_grants.put(row._replace(place_until=0))

@@ -22,7 +22,7 @@ are over by then are ended.
 """
 
 from coordd.messages.command import Done, LockAcquire, LockCancel, LockGrant, LockRelease
-from coordd.messages.lock import MOST_LOCKS, AcquiredLocks, AcquireLocks, LockEnd, ReleaseLocks, WantedLock
+from coordd.messages.lock import MAX_LOCKS, AcquiredLocks, AcquireLocks, LockEnd, ReleaseLocks, WantedLock
 from coordd.state.events import timeline
 from coordd.state.keys import kv
 from coordd.state.limits import Refused, check_name, check_text, later
@@ -52,13 +52,13 @@ def acquire(rows: Rows, command: LockAcquire) -> LockGrant:
 
 
 def acquire_several(rows: Rows, command: AcquireLocks) -> AcquiredLocks:
-    if not 1 <= len({one.name for one in command.locks}) == len(command.locks) <= MOST_LOCKS:
-        raise Refused("invalid", f"a request names 1 to {MOST_LOCKS} locks, each once")
-    most = rows.limits.holders_of_one_lock
+    if not 1 <= len({one.name for one in command.locks}) == len(command.locks) <= MAX_LOCKS:
+        raise Refused("invalid", f"a request names 1 to {MAX_LOCKS} locks, each once")
+    maximum = rows.limits.holders_of_one_lock
     for one in command.locks:
         check_name("lock name", one.name)
-        if not 0 <= one.places <= most or (one.shared and one.places):
-            raise Refused("invalid", f"a lock has 1 to {most} places, or it is shared, or held by one alone")
+        if not 0 <= one.places <= maximum or (one.shared and one.places):
+            raise Refused("invalid", f"a lock has 1 to {maximum} places, or it is shared, or held by one alone")
     user = command.user
     for what, text, longest in (("host", user.host, 128), ("user", user.user, 128), ("purpose", user.purpose, 512)):
         check_text(f"{what} of a lock's holder", text, longest)
@@ -78,8 +78,8 @@ def cancel(rows: Rows, command: LockCancel) -> Done:
 
 
 def release_several(rows: Rows, command: ReleaseLocks) -> Done:
-    if len(command.names) > MOST_LOCKS:
-        raise Refused("invalid", f"a request names at most {MOST_LOCKS} locks")
+    if len(command.names) > MAX_LOCKS:
+        raise Refused("invalid", f"a request names at most {MAX_LOCKS} locks")
     had = [_give_back(rows, name, command.session) for name in command.names]
     return Done(rows.index, ok=any(had))
 
@@ -128,9 +128,9 @@ def _check_possible(rows: Rows, command: AcquireLocks) -> None:
             continue
         if (lost := rows.lost_locks.get(command.session, one.name)) is not None:
             raise Refused("lock-lost", f"an operator has released lock {one.name[:64]!a}: {lost.reason}")
-        most = rows.limits.holders_of_one_lock
-        if one.shared and lock_holders.are_taken(rows, one.name, most, but=command.session):
-            raise Refused("busy", f"{most} sessions share this lock already; try again later")
+        maximum = rows.limits.holders_of_one_lock
+        if one.shared and lock_holders.are_taken(rows, one.name, maximum, but=command.session):
+            raise Refused("busy", f"{maximum} sessions share this lock already; try again later")
         said = lock_waits.places(rows, one.name)
         if said not in (None, one.places):
             has = f"has {said} places" if said else "has no places"
@@ -293,7 +293,7 @@ def _leave(rows: Rows, request: LockRequestRow) -> None:
 
 def note_due(rows: Rows) -> None:
     """End waiting times and lock delays that are over, a limited number at a time."""
-    limit = rows.portion
+    limit = rows.chunk
     for waiter in rows.lock_waiters.select(
         "WHERE deadline <= ? ORDER BY deadline, name, sequence LIMIT ?", (rows.now, limit)
     ):

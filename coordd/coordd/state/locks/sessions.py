@@ -30,7 +30,7 @@ from coordd.types import Index
 _SHORTEST_TTL_MS = 1_000
 _LONGEST_TTL_MS = 24 * 3600 * 1_000
 _LONGEST_TTL_TEXT = 64
-_MOST_CHECKS = 64
+_MAX_CHECKS = 64
 _LONGEST_DELAY_MS = 1 << 53
 _UNAWARE_MS = 15_000
 """How long the holder of a session without a TTL may take to notice that it was ended early."""
@@ -55,8 +55,8 @@ def create(rows: Rows, command: CreateSession) -> Done:
         raise Refused("invalid", f"a session's TTL is 0 or {_SHORTEST_TTL_MS} ms to 24 h, not {command.ttl_ms} ms")
     if abs(command.lock_delay_ms) > _LONGEST_DELAY_MS:
         raise Refused("invalid", "the lock delay is out of range")
-    if len(command.node_checks) + len(command.service_checks) > _MOST_CHECKS:
-        raise Refused("invalid", f"a session names at most {_MOST_CHECKS} checks")
+    if len(command.node_checks) + len(command.service_checks) > _MAX_CHECKS:
+        raise Refused("invalid", f"a session names at most {_MAX_CHECKS} checks")
     if rows.sessions.get(command.id) is not None:
         raise Refused("conflict", f"session {command.id!a} exists already; draw another id")
     if rows.sessions.count >= rows.limits.sessions:
@@ -211,8 +211,8 @@ def _on_node(rows: Rows, node: str) -> list[SessionRow]:
 def end_waiting(rows: Rows) -> None:
     """End sessions that earlier commands have left, as many as there is time for."""
     while rows.ending_sessions.count:  # a session's checks may add more
-        for waiting in rows.ending_sessions.select("ORDER BY id LIMIT ?", (rows.portion,)):
-            if rows.released >= rows.portion:
+        for waiting in rows.ending_sessions.select("ORDER BY id LIMIT ?", (rows.chunk,)):
+            if rows.released >= rows.chunk:
                 return
             _end_now(rows, rows.sessions.need(waiting.id), early=bool(waiting.early))
 
@@ -220,7 +220,7 @@ def end_waiting(rows: Rows) -> None:
 def end(rows: Rows, session: SessionRow, *, early: bool = False) -> None:
     waiting = rows.ending_sessions.get(session.id)
     early = early or (waiting is not None and waiting.early > 0)
-    if rows.feature_level >= 4 and rows.released >= rows.portion:
+    if rows.feature_level >= 4 and rows.released >= rows.chunk:
         rows.ending_sessions.put(EndingSessionRow(session.id, int(early)))
     else:
         _end_now(rows, session, early=early)

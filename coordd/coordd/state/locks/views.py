@@ -105,7 +105,7 @@ def _past(row: LockGrantRow, clock: WallClock) -> PastHolder:
 
 
 def locked_keys(
-    rows: Rows, query: ListLocks, after: str, most: int | None, authorizer: Authorizer
+    rows: Rows, query: ListLocks, after: str, maximum: int | None, authorizer: Authorizer
 ) -> tuple[list[LockInfo], str]:
     """Return the keys that a session holds through Consul's API and that the token may read, and
     the mark of the next page.
@@ -119,12 +119,12 @@ def locked_keys(
         return [_locked_key(row.key, row.session)] if row is not None and seen else [], ""
     found: list[LockInfo] = []
     for where, bounds in pages.readable(query.prefix, after, authorizer):
-        limit = -1 if most is None else most - len(found)
+        limit = -1 if maximum is None else maximum - len(found)
         tail = f"{where} AND {LOCKED_KEY} ORDER BY key LIMIT ?"
         for held in rows.kv.column("key || char(0) || session", tail, (*bounds, limit)):
             key, _, session = str(held).partition("\0")
             found.append(_locked_key(key, session))
-        if len(found) == most:
+        if len(found) == maximum:
             return found, BEHIND_LOCKS + found[-1].name
     return found, ""
 

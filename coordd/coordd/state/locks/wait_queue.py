@@ -63,8 +63,10 @@ def position(rows: Rows, wanted: tuple[WantedLock, ...], sequence: Index) -> int
 # --- one queue ---------------------------------------------------------------------------------------------------------
 
 
-def queue(rows: Rows, name: str, most: int) -> list[WaiterRow]:
-    return rows.lock_waiters.select("WHERE name = ? AND deadline > ? ORDER BY sequence LIMIT ?", (name, rows.now, most))
+def queue(rows: Rows, name: str, maximum: int) -> list[WaiterRow]:
+    return rows.lock_waiters.select(
+        "WHERE name = ? AND deadline > ? ORDER BY sequence LIMIT ?", (name, rows.now, maximum)
+    )
 
 
 def first(rows: Rows, name: str) -> WaiterRow | None:

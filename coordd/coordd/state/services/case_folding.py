@@ -10,7 +10,7 @@ from coordd.state.file.indexes import ANY_SPELLING
 from coordd.state.file.tables import Table
 from coordd.state.rows import Rows
 from coordd.state.schema import CheckRow, ServiceRow
-from coordd.state.services.catalog import MOST_PARTS, parts_of
+from coordd.state.services.catalog import MAX_PARTS, parts_of
 from coordd.state.topics import fold
 
 Part = TypeVar("Part", c.Expect, c.Look)
@@ -23,7 +23,7 @@ def known_ids(rows: Rows, command: c.Command) -> c.Command:
     if isinstance(command, c.Transaction):
         steps = tuple(known_ids_in_step(rows, step) for step in command.steps)
         return replace(command, steps=steps) if steps != command.steps else command
-    if isinstance(command, c.Register) and command.external and 0 < parts_of(command) <= MOST_PARTS:
+    if isinstance(command, c.Register) and command.external and 0 < parts_of(command) <= MAX_PARTS:
         return _registration(rows, command)
     if isinstance(command, c.Deregister) and command.external and (command.service_id or command.check_id):
         service = _known(rows.services, command.node, command.service_id)

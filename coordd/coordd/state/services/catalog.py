@@ -40,7 +40,7 @@ from coordd.state.services import extension_fields, health, ownership
 from coordd.state.topics import fold
 
 T = TypeVar("T", Register, Deregister)
-MOST_PARTS = 512
+MAX_PARTS = 512
 
 
 def register(rows: Rows, command: Register) -> Done:
@@ -72,7 +72,7 @@ def deregister(rows: Rows, command: Deregister) -> Done:
     if rows.nodes.get(command.node) is None:
         return Done(rows.index)
     if command.run:
-        ownership.demand_owner(rows, command.node, command.run)
+        ownership.require_owner(rows, command.node, command.run)
     if command.service_id:
         _remove_service(rows, command.node, command.service_id)
     elif command.check_id:
@@ -136,8 +136,8 @@ def _check(rows: Rows, command: Register) -> None:
     refuse_for(map_fault(command.tagged_addresses))
     if not command.address and not command.skip_node_update:
         raise Refused("invalid", "missing address: a node needs one unless skip_node_update is set")
-    if parts_of(command) > MOST_PARTS:
-        raise Refused("invalid", f"more than {MOST_PARTS} services and checks in one command")
+    if parts_of(command) > MAX_PARTS:
+        raise Refused("invalid", f"more than {MAX_PARTS} services and checks in one command")
     for service in command.services:
         refuse_for(service_fault(service, rows.feature_level))
     if (
@@ -291,7 +291,7 @@ def outgrows_removal(rows: Rows, command: Register | CreateSession) -> bool:
     if not command.node or (isinstance(command, Register) and command.run is not None):
         return False
     limit, tables = rows.limits.rows_for_one_command, (rows.services, rows.checks, rows.sessions)
-    if sum(table.count for table in tables) + MOST_PARTS <= limit:
+    if sum(table.count for table in tables) + MAX_PARTS <= limit:
         return False
     new = 1
     if isinstance(command, Register):

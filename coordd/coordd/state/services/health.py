@@ -25,14 +25,14 @@ from coordd.state.topics import fold
 
 _SERF_NAME = "Serf Health Status"
 _AFTER = "DeregisterCriticalServiceAfter"
-MOST_CRITICAL = 1000
+MAX_CRITICAL = 1000
 """How many services are returned at once. The others follow when these are gone."""
 _AGENT = f"SELECT 1 FROM checks AS agent WHERE agent.node = check_details.node AND agent.id = '{SERF_HEALTH}'"  # noqa: S608
 _CRITICAL_WITHOUT_AGENT = f"""
     WHERE node IN (SELECT node FROM checks WHERE status = 'critical') AND definition LIKE '%"{_AFTER}"%' AND EXISTS (
         SELECT 1 FROM checks AS own WHERE own.node = check_details.node AND own.id = check_details.id AND own.service_id <> ''
         AND (EXISTS ({_AGENT} AND agent.status = 'critical') OR (own.status = 'critical' AND NOT EXISTS ({_AGENT})))
-    ) ORDER BY node, id LIMIT {MOST_CRITICAL}"""  # noqa: S608  names of this program, no input
+    ) ORDER BY node, id LIMIT {MAX_CRITICAL}"""  # noqa: S608  names of this program, no input
 """The first condition follows from the others. It spares SQLite from reading all definitions."""
 
 

@@ -13,7 +13,7 @@ from coordd.state.rows import Rows
 from coordd.state.schema import NodeRunRow
 from coordd.state.services import health
 
-_MOST_RUNS = 16
+_MAX_RUNS = 16
 _LEVEL = 2
 
 
@@ -21,8 +21,8 @@ def next_owner(rows: Rows, command: Register, run: AgentRun) -> NodeRunRow:
     """Return who owns the node after this command, without changing anything. Raises: Refused if
     the node belongs to another run that lives."""
     check_name("id of the agent's run", run.id)
-    if len(run.before) > _MOST_RUNS:
-        raise Refused("invalid", f"an agent tells of {_MOST_RUNS} earlier runs at most")
+    if len(run.before) > _MAX_RUNS:
+        raise Refused("invalid", f"an agent tells of {_MAX_RUNS} earlier runs at most")
     others = _other_names(rows, command)
     for name in (command.node, *others):
         if not _may_take(rows, name, command.node_id, run):
@@ -57,7 +57,7 @@ def owns(rows: Rows, node: str, run: str) -> bool:
     return owner is not None and owner.run == run
 
 
-def demand_owner(rows: Rows, node: str, run: str) -> None:
+def require_owner(rows: Rows, node: str, run: str) -> None:
     owner = rows.node_runs.get(node)
     if owner is not None and owner.run != run:
         raise Refused("conflict", f"node {node!a} belongs to another agent now")

@@ -34,7 +34,7 @@ from coordd.state.rows import Rows, to_json
 from coordd.state.schema import PreparedQueryOwnerRow, PreparedQueryRow
 from coordd.state.topics import fold
 
-_MOST_VALUES = 128
+_MAX_VALUES = 128
 _LONGEST_TEXT = 1024
 _FOR_ONE_TOKEN = 1 / 4
 _FOR_ALL_BUT_MANAGEMENT = 15 / 16
@@ -68,7 +68,7 @@ def put(rows: Rows, command: PutPreparedQuery) -> Done:
     if old is None and rows.prepared_queries.count >= rows.limits.prepared_queries:
         raise Refused("busy", "too many prepared queries; delete some first")
     if old is None and command.owner:
-        _demand_place(rows, command)
+        _require_place(rows, command)
     query = _with_token(rows, command, old)
     _check(rows, query)
     _check_name_is_free(rows, command)
@@ -85,16 +85,16 @@ def put(rows: Rows, command: PutPreparedQuery) -> Done:
     return Done(rows.index)
 
 
-def _demand_place(rows: Rows, command: PutPreparedQuery) -> None:
+def _require_place(rows: Rows, command: PutPreparedQuery) -> None:
     """Raises: Refused if a token without management rights can't create another query."""
     check_text("owner", command.owner, 128)
     if not _is_uuid(command.id):
         raise Refused("invalid", f"a prepared query's id is a UUID in lower case, not {command.id[:64]!a}")
-    most = rows.limits.prepared_queries
-    if rows.prepared_queries.count >= most * _FOR_ALL_BUT_MANAGEMENT:
+    maximum = rows.limits.prepared_queries
+    if rows.prepared_queries.count >= maximum * _FOR_ALL_BUT_MANAGEMENT:
         raise Refused("busy", "too many prepared queries: the places that are left are for management")
     own = rows.prepared_query_owners.scalar("count(*)", "WHERE accessor = ?", (command.owner,))
-    if own >= most * _FOR_ONE_TOKEN:
+    if own >= maximum * _FOR_ONE_TOKEN:
         raise Refused(
             "busy", f"{own} prepared queries were made with this token, which is its share; delete some first"
         )
@@ -159,8 +159,8 @@ def _check(rows: Rows, query: PreparedQuery) -> None:
     check_name("service name", query.service, length=_LONGEST_TEXT)
     for text in (query.near, query.ttl, query.regexp, *query.tags, *query.ignore_checks, *query.datacenters):
         check_text("a text of the prepared query", text, _LONGEST_TEXT)
-    if max(map(len, (query.tags, query.ignore_checks, query.datacenters))) > _MOST_VALUES:
-        raise Refused("invalid", f"a list of a prepared query has at most {_MOST_VALUES} values")
+    if max(map(len, (query.tags, query.ignore_checks, query.datacenters))) > _MAX_VALUES:
+        raise Refused("invalid", f"a list of a prepared query has at most {_MAX_VALUES} values")
     refuse_for(map_fault(query.node_meta) or map_fault(query.service_meta))
     if query.session and rows.sessions.get(query.session) is None:
         raise Refused("invalid", f'invalid session "{query.session[:64]}"')

@@ -26,15 +26,15 @@ class Dev:
     def __init__(self, *options: str, token: str = "", environment: Mapping[str, str] = os.environ) -> None:
         self.token = token
         # A short path: the agent's socket lies in it.
-        self._folder = tempfile.TemporaryDirectory(prefix="cl")
-        self.folder = self._folder.name
+        self._directory = tempfile.TemporaryDirectory(prefix="cl")
+        self.directory = self._directory.name
         access = ["--acl", "--initial-management", token] if token else []
         command = [*json.loads(environment["COORDCTL"]), "dev", "--output", "json", "--domain", "consul"]
         self._process = subprocess.Popen(
             [*command, *access, *options],
             stdout=subprocess.PIPE,
             text=True,
-            env={**environment, "TMPDIR": self._folder.name},
+            env={**environment, "TMPDIR": self._directory.name},
         )
         assert self._process.stdout is not None
         text = ""
@@ -57,20 +57,20 @@ class Dev:
         return self
 
     def __exit__(self, *details: object) -> None:
-        self.end()
+        self.close()
 
     @property
     def is_running(self) -> bool:
         return self._process.poll() is None
 
-    def end(self) -> None:
+    def close(self) -> None:
         self._process.terminate()
         try:
             self._process.wait(END_SECONDS)
         finally:
             self._process.kill()
             self._process.communicate()
-            self._folder.cleanup()
+            self._directory.cleanup()
 
     def ask(self, method: str, path: str, body: object = None) -> Any:
         """None where there is nothing. Raises: HTTPError."""

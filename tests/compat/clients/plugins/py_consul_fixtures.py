@@ -62,7 +62,7 @@ class _Agents:
             dev.end()
             del self._running[bool(dev.token)]
 
-    def end(self) -> None:
+    def close(self) -> None:
         for dev in self._running.values():
             dev.end()
 
@@ -90,7 +90,7 @@ def slower(monkeypatch: pytest.MonkeyPatch) -> None:
 def agents() -> Iterator[_Agents]:
     agents = _Agents()
     yield agents
-    agents.end()
+    agents.close()
 
 
 @pytest.fixture

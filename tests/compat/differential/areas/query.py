@@ -19,7 +19,7 @@ TEMPLATES = (
     {"Type": "x"},
     {"Type": "", "Regexp": "x"},
 )
-TEXTS = (
+STRINGS = (
     "${name.full}",
     "${name.prefix}",
     "${name.suffix}",
@@ -101,7 +101,7 @@ def _step(chance: random.Random) -> Step:
 def _definition(chance: random.Random) -> Any:
     template = chance.random() < 0.4
     service = {
-        "Service": chance.choice(TEXTS if template else ("web", "web", "db", "consul", "none", "", "${name.full}"))
+        "Service": chance.choice(STRINGS if template else ("web", "web", "db", "consul", "none", "", "${name.full}"))
     }
     made = {"Name": chance.choice(NAMES), "Service": service | _some(chance, SERVICE)}
     if template:

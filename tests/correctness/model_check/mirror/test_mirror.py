@@ -29,7 +29,7 @@ def test_no_answer_to_an_earlier_comparison_fits_the_next_one() -> None:
 
 
 def test_few_keys_may_go_without_a_question(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(mirror_rules, "MOST_PARTS", 2)
+    monkeypatch.setattr(mirror_rules, "MAX_PARTS", 2)
     result = searched("copies")
     assert result.complete, str(result)
 

@@ -124,14 +124,14 @@ class Tables:
         self.gone[key] = self.index
         self.noted[key] = None
 
-    def between(self, first: str, end: str | None, most: int) -> list[str]:
-        return sorted(key for key in self.held if key >= first and (end is None or key < end))[:most]
+    def between(self, first: str, end: str | None, maximum: int) -> list[str]:
+        return sorted(key for key in self.held if key >= first and (end is None or key < end))[:maximum]
 
     def set_aside(self, key: str, held: Held | None) -> None:
         self.aside.add((key, int(held.value) if held is not None else None))
 
-    def doubts(self, most: int) -> list[str]:
-        return sorted(self.in_doubt)[:most]
+    def doubts(self, maximum: int) -> list[str]:
+        return sorted(self.in_doubt)[:maximum]
 
     def doubt_count(self) -> int:
         return len(self.in_doubt)
@@ -266,7 +266,7 @@ class World:
             gone = {pair for pair in side.pairs if pair not in new.pairs}
             removed = {key for key, _ in gone} - {key for key, _ in new.pairs}
             concluded = removed - {one.key for one in part.changes}
-            allowed = side.copy.agreed or len(concluded) * mirror_rules.MOST_PARTS <= copy.had
+            allowed = side.copy.agreed or len(concluded) * mirror_rules.MAX_PARTS <= copy.had
             assert allowed, f"{NAMES[me]} has concluded that {concluded} are deleted"
             known = {pair for past in state.pasts[other] for pair in past.pairs} - state.lost[other]
             forgotten = gone - known - new.aside - state.stale

@@ -74,7 +74,7 @@ def _stand_by(cluster: Cluster) -> None:
     cluster.run(0.2)
     cluster.isolate("b")
     for _ in range(6):
-        cluster.beat("a")
+        cluster.heartbeat("a")
         cluster.settle()
     cluster.heal()
 
@@ -106,7 +106,7 @@ def _rival_entries(cluster: Cluster) -> None:
         cluster.persist("c")
     cluster.drop()
     cluster.heal()
-    cluster.beat("b")
+    cluster.heartbeat("b")
     cluster.deliver(Heartbeat, "b", "a")
     cluster.drop()
     for name in "abc":
@@ -122,7 +122,7 @@ def _one_behind(cluster: Cluster) -> None:
     cluster.heal()
 
 
-BEATS: tuple[type[RaftMessage], ...] = (Heartbeat, HeartbeatResponse)
+HEARTBEATS: tuple[type[RaftMessage], ...] = (Heartbeat, HeartbeatResponse)
 
 
 class Scope(NamedTuple):
@@ -161,20 +161,20 @@ SCOPES = {
         {"tick": 1, "restart": 1},
         {"tick": 2, "restart": 1},
         begin=lambda _: None,
-        lost=(*BEATS, AppendEntries),
+        lost=(*HEARTBEATS, AppendEntries),
         late_writes=True,
         late_pre_votes=True,
         alike="abc",
     ),
-    "log": Scope({"tick": 1, "propose": 1}, {"tick": 2, "propose": 1}, lost=BEATS, alike="bc"),
+    "log": Scope({"tick": 1, "propose": 1}, {"tick": 2, "propose": 1}, lost=HEARTBEATS, alike="bc"),
     "disk": Scope(
         {"tick": 1, "propose": 0, "restart": 0},
         {"tick": 1, "propose": 1, "restart": 1},
-        lost=BEATS,
+        lost=HEARTBEATS,
         late_writes=True,
         alike="bc",
     ),
-    "pieces": Scope({"tick": 1}, {"tick": 2}, _rival_entries, BEATS, append_entries=1),
+    "pieces": Scope({"tick": 1}, {"tick": 2}, _rival_entries, HEARTBEATS, append_entries=1),
     "reads": Scope({"tick": 1, "propose": 0, "read": 1}, {"tick": 1, "propose": 1, "read": 1}, alike="bc"),
     "lease": Scope(
         {"wait": 2, "tick": 1, "leader_gone": 0, "restart": 1},
@@ -182,19 +182,19 @@ SCOPES = {
         alike="bc",
     ),
     "transfer": Scope({"wait": 1, "transfer": 1, "propose": 0}, {"wait": 3, "transfer": 1, "propose": 0}),
-    "remove": Scope({"remove": 1, "tick": 0}, {"remove": 1, "tick": 1}, lost=BEATS),
+    "remove": Scope({"remove": 1, "tick": 0}, {"remove": 1, "tick": 1}, lost=HEARTBEATS),
     "add": Scope({"add": 1, "wait": 0, "tick": 0}, {"add": 1, "wait": 1, "tick": 0}, _join, joining="d"),
     "snapshot": Scope(
-        {"compact": 1, "propose": 0, "tick": 1}, {"compact": 1, "propose": 1, "tick": 1}, _one_behind, BEATS
+        {"compact": 1, "propose": 0, "tick": 1}, {"compact": 1, "propose": 1, "tick": 1}, _one_behind, HEARTBEATS
     ),
-    "forget": Scope({"forget": 1, "tick": 1}, {"forget": 1, "tick": 2}, _one_behind, BEATS),
+    "forget": Scope({"forget": 1, "tick": 1}, {"forget": 1, "tick": 2}, _one_behind, HEARTBEATS),
     "clocks": Scope(
         {"wait": 3, "tick": 1, "leader_gone": 1},
         {"wait": 4, "tick": 1, "leader_gone": 2, "restart": 1},
         alike="bc",
         clocks={"a": 0.82},  # leases allow for 0.8
     ),
-    "five": Scope({"tick": 1, "propose": 0}, {"tick": 1, "propose": 1}, lost=BEATS, alike="bcde", voters="abcde"),
+    "five": Scope({"tick": 1, "propose": 0}, {"tick": 1, "propose": 1}, lost=HEARTBEATS, alike="bcde", voters="abcde"),
     "replace": Scope(
         {"replace": 1, "wait": 0, "tick": 1}, {"replace": 1, "wait": 3, "tick": 1}, _stand_by, joining="d"
     ),
@@ -202,7 +202,7 @@ SCOPES = {
         {"lose_state": 1, "restore_state": 1, "tick": 1},
         {"lose_state": 1, "restore_state": 1, "tick": 2, "propose": 1},
         _one_behind,
-        BEATS,
+        HEARTBEATS,
     ),
     "priorities": Scope({"wait": 2, "tick": 0}, {"wait": 4, "tick": 1}, priorities={"b": 1}),
     "several": Scope({"tick": 0, "propose": 0, "read": 2}, {"tick": 1, "propose": 1, "read": 2}, _half_known),

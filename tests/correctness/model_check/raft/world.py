@@ -248,7 +248,7 @@ class World:
         """Return each move of a server that is no answer to a message, with the budgets after it."""
         prices = dict(self._pay(left))
         prices.pop("wait", None)
-        if self._beats_freely(self._views[server]):
+        if self._heartbeats_freely(self._views[server]):
             prices["tick"] = left
         found = []
         for kind, after in prices.items():
@@ -261,7 +261,7 @@ class World:
                     found.append((move, after))
         return found
 
-    def _beats_freely(self, view: View) -> bool:
+    def _heartbeats_freely(self, view: View) -> bool:
         """Return whether a leader's timer costs nothing. Then it sends heartbeats, or steps down.
 
         Each heartbeat has a new number. If they arrive and no time passes between them, there would be

@@ -27,7 +27,7 @@ MODELS: dict[str, tuple[int, Model[Any]]] = {
     "set": (12, SetModel()),
 }
 """What each kind of object is, and the invariant that it stands for."""
-MOST_STATES = 30_000
+MAX_STATES = 30_000
 
 
 @dataclass
@@ -74,7 +74,7 @@ class History:
             operations = told + self._ends(told) if kind == "lock" else _settled(name, told, written_at)
             number, model = MODELS[kind]
             try:
-                explained = linearizable(operations, model, MOST_STATES)
+                explained = linearizable(operations, model, MAX_STATES)
             except UndecidedError:
                 self.undecided += 1  # the oracle has judged each answer
                 continue

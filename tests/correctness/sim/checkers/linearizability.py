@@ -153,10 +153,10 @@ class UndecidedError(Exception):
     """The search was given up."""
 
 
-def linearizable(operations: Sequence[Operation], model: Model[State], most: int = 1_000_000) -> bool:
+def linearizable(operations: Sequence[Operation], model: Model[State], maximum: int = 1_000_000) -> bool:
     """Whether the history of one object has an explanation. Cost: exponential only in what overlaps.
 
-    Raises: UndecidedError after `most` states; many operations whose outcome is unknown overlap with all that follow.
+    Raises: UndecidedError after `maximum` states; many operations whose outcome is unknown overlap with all that follow.
     """
     head = _listed(operations, model)
     open_replies = sum(1 for operation in operations if operation.known)
@@ -183,7 +183,7 @@ def linearizable(operations: Sequence[Operation], model: Model[State], most: int
             event = event.ahead
             continue
         refuted.add((done | 1 << event.number, after))
-        if len(refuted) > most:
+        if len(refuted) > maximum:
             raise UndecidedError
         placed.append((event, state))
         state, done = after, done | 1 << event.number

@@ -118,7 +118,7 @@ def test_a_search_that_takes_too_long_is_given_up() -> None:
     lost = [Operation(0, FOREVER, ("put", number)) for number in range(20)]
     gets = [Operation(number, number + 0.5, ("get",), (99,)) for number in range(1, 3)]
     with pytest.raises(UndecidedError):
-        linearizable([*lost, *gets], RegisterModel(), most=1000)
+        linearizable([*lost, *gets], RegisterModel(), maximum=1000)
 
 
 def test_long_histories_are_cheap() -> None:

@@ -50,7 +50,7 @@ from tests.correctness.sim.checkers.rerun import ALL_LOCKS, Rerun
 from tests.correctness.sim.checkers.violation import Violation
 from tests.correctness.sim.virtual.environment import Options
 from tests.correctness.sim.virtual.server import Answered, Asked
-from tests.correctness.sim.world import World, memory_folder
+from tests.correctness.sim.world import World, memory_directory
 
 NAMES = A, B, C, D = [ServerId(name) for name in ("a", "b", "c", "d")]
 
@@ -366,8 +366,8 @@ def test_after_healing_everybody_is_answered_in_time() -> None:
 
 def test_a_run_tells_its_judge_of_everything() -> None:
     """A judge that hears nothing finds nothing wrong."""
-    with memory_folder() as folder:
-        world = World(Options(8, seconds=5, paranoid=True), folder)  # a seed with a watcher
+    with memory_directory() as directory:
+        world = World(Options(8, seconds=5, paranoid=True), directory)  # a seed with a watcher
         world.run()
         world.close()
     witness = world._witness

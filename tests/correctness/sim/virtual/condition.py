@@ -16,7 +16,7 @@ from coordd.storage import high_water, journal
 
 __all__ = ["Condition"]
 
-_MOST_PAGES = 0xFFFFFFFE
+_MAX_PAGES = 0xFFFFFFFE
 """SQLite's own limit."""
 
 
@@ -49,7 +49,7 @@ class Condition:
 
     def limit(self, connection: sqlite3.Connection) -> None:
         """No database grows while the disk is full; to be called for each that is open when that changes."""
-        connection.execute(f"PRAGMA max_page_count = {1 if self.full else _MOST_PAGES}")
+        connection.execute(f"PRAGMA max_page_count = {1 if self.full else _MAX_PAGES}")
 
     def writing(self) -> contextlib.AbstractContextManager[None]:
         """Around everything that writes."""

@@ -17,7 +17,7 @@ from coordd.errors import CoorddError, DamagedError, DiskFullError
 from coordd.server.snapshots.resync import others_of
 from coordd.state.machine import examine
 from coordd.storage import log_store, snapshot_store
-from coordd.storage.files import sync_folder, sync_path
+from coordd.storage.files import sync_directory, sync_path
 from coordd.storage.high_water import HighWater, Mark
 from coordd.storage.identity import Identity
 from coordd.storage.journal import COPY_BYTES, JOURNAL, Journal
@@ -72,12 +72,12 @@ class Disk:
         """A bit of log or mark has turned round: what one flip damages the others must make good."""
         self._synced = b"", 0
         """Header and length of the state's WAL when it was last synced."""
-        self.folder = around.folder / f"{host}-0"
+        self.directory = around.folder / f"{host}-0"
 
     @property
     def files(self) -> SnapshotStore:
         pace = Pace(clock=lambda: 0.0, wait=lambda _: None)
-        return VirtualFiles(self.folder, pace, lambda: f"{self._chance.getrandbits(128):032x}", self.condition)
+        return VirtualFiles(self.directory, pace, lambda: f"{self._chance.getrandbits(128):032x}", self.condition)
 
     def open(self) -> LogStore:
         """The store judges what it finds, and the state it names is examined, as the daemon does it. A new folder gets an
@@ -90,7 +90,7 @@ class Disk:
             if not recovered.base.state_file:
                 return
             try:
-                self.verified = WatchedMachine.open_as_it_is(str(self.folder / recovered.base.state_file))
+                self.verified = WatchedMachine.open_as_it_is(str(self.directory / recovered.base.state_file))
             except DamagedError as error:
                 if not others_of(recovered.newest_configuration, identity.server):
                     raise
@@ -104,13 +104,13 @@ class Disk:
             mock.patch.object(log_store, "next_boot", lambda last: last + 1),
         ):
             return LogStore.open(
-                self.folder, self._host, tail_bytes=tuning.tail_bytes, wal_limit=tuning.wal_limit, approve=approve
+                self.directory, self._host, tail_bytes=tuning.tail_bytes, wal_limit=tuning.wal_limit, approve=approve
             )
 
     def flip(self) -> str:
         """One bit of one file turns round, seen by nobody. Returns of which; "" if there is none to take. What a server has
         promised meets that once on a disk; a state may be damaged again and again."""
-        names = sorted(path.name for path in self.folder.iterdir() if path.name.startswith("state-"))
+        names = sorted(path.name for path in self.directory.iterdir() if path.name.startswith("state-"))
         states = [name for name in names if name.endswith(".db")]
         wals = [name for name in names if name.endswith("-wal")]
         files = {"state": states, "state wal": wals}
@@ -122,7 +122,7 @@ class Disk:
         (one,) = self._chance.choices(found, [4 if kind == "log wal" else 1 for kind, _ in found])
         kind, name = one
         self.flipped |= not kind.startswith("state")
-        path = self.folder / name
+        path = self.directory / name
         content = path.read_bytes()
         places = (self._chance.randrange(len(content)) for _ in range(TRIES))
         self._turn(path, next((place for place in places if content[place]), 0))  # most of a small database is empty
@@ -130,12 +130,12 @@ class Disk:
 
     def end_of_log(self) -> int:
         """Where the newest transaction ends in the log's WAL."""
-        return read_frames(self.folder / _WAL).end
+        return read_frames(self.directory / _WAL).end
 
     def forget_from(self, end: int) -> bool:
         """A bit turns round in the transaction that ended there: it and all behind it are as if they had never been. False:
         the WAL has begun anew since, or this disk has had its flip."""
-        path = self.folder / _WAL
+        path = self.directory / _WAL
         wal = read_frames(path)
         if self.flipped or not wal.page_size < end <= wal.end:
             return False
@@ -156,7 +156,7 @@ class Disk:
         A bit of the WAL that no reader looks at may be wrong as well: a start does, and then gives the state up.
         """
         try:
-            examine(str(self.folder / state_file))
+            examine(str(self.directory / state_file))
         except DamagedError as error:
             return str(error)
         return ""
@@ -164,37 +164,37 @@ class Disk:
     def refill(self) -> bool:
         """As `coordd --refill` does it. False: it can't be done, since the mark is damaged."""
         try:
-            forget_log(self.folder, self._host)
+            forget_log(self.directory, self._host)
         except DamagedError:
             return False
         return True
 
     def wipe(self) -> None:
         """A new disk in a server that is down: it will start as somebody else."""
-        shutil.rmtree(self.folder)
+        shutil.rmtree(self.directory)
         self._renew()
 
     def _renew(self) -> Path:
         self._copies += 1
-        self.folder = self._around.folder / f"{self._host}-{self._copies}"
-        return self.folder
+        self.directory = self._around.folder / f"{self._host}-{self._copies}"
+        return self.directory
 
     # --- power cuts --------------------------------------------------------------------------------------------------
 
     def cut(self, writer: VirtualWriter, helper: VirtualHelper | None = None, state_file: str = "") -> str:
         """The power goes, or the process is killed. Returns what became of the work under way."""
-        jobs, work, old = writer.end(), helper.end() if helper else None, self.folder
+        jobs, work, old = writer.end(), helper.end() if helper else None, self.directory
         if jobs and (work is None or self._chance.happens(0.5)):
             fate = self._interrupt_jobs(writer, jobs)
         elif work is not None:
             fate = self._interrupt_work(work, state_file)
         else:
             fate = "idle"
-        if self.folder == old:
+        if self.directory == old:
             self._copy()
         if state_file and fate != "checkpoint torn":
             self._lose_state(f"{state_file}-wal")
-        for part in sorted(self.folder.glob("incoming-*.part")):
+        for part in sorted(self.directory.glob("incoming-*.part")):
             self._lose_unsynced(part)
         writer.log.abandon()
         self._release(old)
@@ -202,7 +202,7 @@ class Disk:
 
     def leave(self) -> None:
         """The process has ended by itself, but could not close its log: what it still has open does no harm."""
-        old = self.folder
+        old = self.directory
         self._copy()
         self._release(old)
 
@@ -214,23 +214,23 @@ class Disk:
 
     def _copy(self) -> None:
         """What is written from now on does not reach the disk."""
-        old = self.folder
+        old = self.directory
         shutil.copytree(old, self._renew())
 
     def _content(self, name: str) -> bytes:
-        path = self.folder / name
+        path = self.directory / name
         return path.read_bytes() if path.exists() else b""
 
     def state_synced(self, state_file: str) -> None:
         """SQLite has synced the state's WAL, as it does before it moves anything into the file."""
-        path = self.folder / f"{state_file}-wal"
+        path = self.directory / f"{state_file}-wal"
         if path.exists():
             with path.open("rb") as file:
                 self._synced = file.read(_HEADER), path.stat().st_size
 
     def applied_without_wal(self, state_file: str) -> Index | None:
         """What the file holds alone; None if it can't be read as a state."""
-        alone = f"file:{self.folder / state_file}?mode=ro&immutable=1"
+        alone = f"file:{self.directory / state_file}?mode=ro&immutable=1"
         try:
             with contextlib.closing(sqlite3.connect(alone, uri=True)) as file:
                 return Index(file.execute("SELECT applied FROM meta").fetchone()[0])
@@ -244,8 +244,8 @@ class Disk:
             return
         header, length = self._synced
         synced = wal[: length if header == wal[:_HEADER] else _HEADER]  # one with another header was begun anew
-        (self.folder / name).write_bytes(synced if fate == "lost" else torn(synced, wal, self._chance))
-        (self.folder / name.replace("-wal", "-shm")).unlink(missing_ok=True)
+        (self.directory / name).write_bytes(synced if fate == "lost" else torn(synced, wal, self._chance))
+        (self.directory / name.replace("-wal", "-shm")).unlink(missing_ok=True)
 
     def _lose_unsynced(self, path: Path) -> None:
         """A file of which nothing was synced."""
@@ -301,7 +301,7 @@ class Disk:
                 lost.append("journal torn")
                 self._copy()
                 halves = slice(COPY_BYTES), slice(COPY_BYTES, None)
-                (self.folder / JOURNAL).write_bytes(
+                (self.directory / JOURNAL).write_bytes(
                     b"".join(mixed(old[half], new[half], self._chance) for half in halves)
                 )
                 raise _PowerLost
@@ -318,7 +318,7 @@ class Disk:
                 genuine(high_water, new)
                 lost.append("mark torn")
                 self._copy()
-                (self.folder / _MARK).write_bytes(_torn_slot(old, self._content(_MARK), self._chance))
+                (self.directory / _MARK).write_bytes(_torn_slot(old, self._content(_MARK), self._chance))
                 raise _PowerLost
 
         with (
@@ -333,13 +333,13 @@ class Disk:
         self._copy()
         wal, database = self._content(_WAL), self._content(_DATABASE)
         if database == before[_DATABASE] and not self._chance.happens(0.25):
-            (self.folder / _WAL).write_bytes(torn(wal[:_HEADER] + before[_WAL][_HEADER:], wal, self._chance))
+            (self.directory / _WAL).write_bytes(torn(wal[:_HEADER] + before[_WAL][_HEADER:], wal, self._chance))
 
     # --- in the middle of the helper's work --------------------------------------------------------------------------
 
     def _interrupt_work(self, work: Work, state_file: str) -> str:
         """Building, verifying or moving the state's WAL: it ends before the first, second, … sync, or after the last."""
-        before, names = self._content(state_file), set(os.listdir(self.folder))
+        before, names = self._content(state_file), set(os.listdir(self.directory))
         syncs = self._chance.randint(0, 2)
 
         def reached() -> bool:
@@ -351,12 +351,12 @@ class Disk:
             if not reached():
                 return sync_path(path)
             self._copy()
-            self._lose_unsynced(self.folder / path.name)
+            self._lose_unsynced(self.directory / path.name)
             raise _PowerLost
 
-        def before_folder(folder: Path) -> None:
+        def before_directory(directory: Path) -> None:
             if not reached():
-                return sync_folder(folder)
+                return sync_directory(directory)
             self._copy()
             self._lose_names(names)
             raise _PowerLost
@@ -364,7 +364,7 @@ class Disk:
         try:
             with (
                 mock.patch.object(snapshot_store, "sync_path", before_file),
-                mock.patch.object(snapshot_store, "sync_folder", before_folder),
+                mock.patch.object(snapshot_store, "sync_directory", before_directory),
             ):
                 work()
         except _PowerLost:
@@ -375,20 +375,20 @@ class Disk:
         if after == before or not self._chance.happens(0.7):
             return "helper done"
         self._copy()
-        (self.folder / state_file).write_bytes(mixed(before, after, self._chance))
+        (self.directory / state_file).write_bytes(mixed(before, after, self._chance))
         return "checkpoint torn"
 
     def _lose_names(self, before: set[str]) -> None:
         """What was created or renamed and not synced may have its old name, or none."""
         if self._chance.happens(0.5):
             return
-        now = set(os.listdir(self.folder))
+        now = set(os.listdir(self.directory))
         old, new = sorted(before - now), sorted(now - before)
         for made in new:
             if old and made.startswith("state-") and made.endswith(".db"):
-                (self.folder / made).rename(self.folder / old.pop())
+                (self.directory / made).rename(self.directory / old.pop())
             else:
-                (self.folder / made).unlink()
+                (self.directory / made).unlink()
 
 
 def _torn_slot(before: bytes, after: bytes, chance: Chance) -> bytes:

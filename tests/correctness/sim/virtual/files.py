@@ -14,8 +14,8 @@ __all__ = ["VirtualFiles"]
 
 
 class VirtualFiles(SnapshotStore):
-    def __init__(self, folder: Path, pace: Pace, new_id: Callable[[], str], condition: Condition) -> None:
-        super().__init__(folder, pace, new_id)
+    def __init__(self, directory: Path, pace: Pace, new_id: Callable[[], str], condition: Condition) -> None:
+        super().__init__(directory, pace, new_id)
         self._condition = condition
 
     def receive(self, snapshot: SnapshotMeta) -> IncomingSnapshot:

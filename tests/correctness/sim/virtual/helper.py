@@ -19,7 +19,7 @@ Work = Callable[[], Any]
 
 
 class VirtualHelper:
-    """`server.helper.Helper` of one life: one job at a time. `on_sync` hears of each, which may have synced the state;
+    """`server.helper.WorkerThread` of one life: one job at a time. `on_sync` hears of each, which may have synced the state;
     `on_done` takes what is to be done on the loop."""
 
     def __init__(

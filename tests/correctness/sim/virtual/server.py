@@ -19,19 +19,19 @@ from coordd.messages.codec import decode_peer, encode_peer, encode_request
 from coordd.messages.peer import Hello, Message, PeerMessage, SnapshotChunk, SnapshotCredit, StateDigest, StateWanted
 from coordd.processes.log_output import Log
 from coordd.raft.core import Raft
-from coordd.raft.events import Event, Founded, ReadRequested, SnapshotReceived, SnapshotSent
-from coordd.raft.output import Fact, Output, Role
+from coordd.raft.events import Bootstrapped, Event, ReadRequested, SnapshotReceived, SnapshotSent
+from coordd.raft.output import LogEvent, Output, Role
 from coordd.raft.replica import Rng
 from coordd.raft.settings import RaftSettings
 from coordd.resolver.hosts import Resolver
 from coordd.server.assembly import Parts
 from coordd.server.consensus.node import Node
-from coordd.server.deps import Ports
+from coordd.server.deps import Deps
 from coordd.server.peers.links import PeerLinks
 from coordd.server.peers.roster import Roster
 from coordd.server.rpc.replies import Waiter
-from coordd.server.runtime.metrics import Observed
-from coordd.server.runtime.worker_thread import Helper
+from coordd.server.runtime.metrics import ServerMetrics
+from coordd.server.runtime.worker_thread import WorkerThread
 from coordd.server.settings import ClientSettings, LimitSettings, ServerSettings, StorageSettings
 from coordd.server.settings import RaftSettings as LogSettings
 from coordd.server.snapshots.transfer import Snapshots
@@ -168,7 +168,7 @@ class Server:
         """What the disk surely holds of the state."""
         self.node: Node
         self.writer: VirtualWriter
-        self.helper: VirtualHelper
+        self.worker: VirtualHelper
         self.flusher: VirtualHelper
         self.snapshots: Snapshots
 
@@ -266,7 +266,7 @@ class Server:
             self.now,
             lambda done: self.act(life, self._completed, done),
         )
-        self.helper, self.flusher = (
+        self.worker, self.flusher = (
             VirtualHelper(
                 around,
                 self.disk.condition,
@@ -300,10 +300,10 @@ class Server:
         moved = self.disk.applied_without_wal(self.node.state_file)
         self._state_synced = self._state_synced if moved is None else moved
 
-    def _ports(self) -> Ports:
+    def _ports(self) -> Deps:
         tuning = self.around.tuning
         self._files = self.disk.files
-        return Ports(
+        return Deps(
             settings=self._settings(),
             hello=Hello(self.name, self.id, 0, "sim", "", 0),
             raft=_WatchedRaft(self._core_settings(), self._chance.branch(f"core-{self.life}"), self),
@@ -314,17 +314,17 @@ class Server:
             requests=_NoSocket(),
             answers=self,
             files=self._files,
-            reserve=Reserve(self.disk.folder, 0),
-            helper=cast(Helper, self.helper),
-            flusher=cast(Helper, self.flusher),
-            observed=Observed(),
+            reserve=Reserve(self.disk.directory, 0),
+            worker=cast(WorkerThread, self.worker),
+            flusher=cast(WorkerThread, self.flusher),
+            server_metrics=ServerMetrics(),
             log=cast(Log, _Log(self)),
             clock=self.now,
             wall=self.clock.wall,
             open_state=self._open_state,
             start_gateway=cast(Any, None),  # nothing lies elsewhere
             watch=lambda thing, begins: None,
-            on_fact=self._told,
+            on_event=self._told,
             snapshot_idle_seconds=tuning.idle_seconds,
             snapshot_keep_seconds=tuning.keep_seconds,
         )
@@ -346,8 +346,8 @@ class Server:
         return ServerSettings(
             name=self.name,
             cluster_name="sim",
-            data_dir=self.disk.folder,
-            key_file=self.disk.folder,
+            data_dir=self.disk.directory,
+            key_file=self.disk.directory,
             raft_address=f"{self.name}:1",
             client_address=f"{self.name}:2",
             raft=LogSettings(
@@ -385,7 +385,7 @@ class Server:
             self.around.counts["logs shortened"] += 1
 
     def crash(self) -> str:
-        moves, rests = (self.flusher, self.helper) if self.node.holding else (self.helper, self.flusher)
+        moves, rests = (self.flusher, self.worker) if self.node.holding else (self.worker, self.flusher)
         rests.end()
         fate = self.disk.cut(self.writer, moves, self.node.state_file)
         self._end()
@@ -395,7 +395,7 @@ class Server:
     def stop(self) -> None:
         """A clean end: what was submitted is lost, as nobody heard of it."""
         self.writer.end()
-        self.helper.end()
+        self.worker.end()
         self.flusher.end()
         failed = False
         try:
@@ -415,7 +415,7 @@ class Server:
     def discard(self) -> None:
         """The run is over."""
         self.writer.end()
-        self.helper.end()
+        self.worker.end()
         self.flusher.end()
         self.disk.cut(self.writer)
         self._close()
@@ -566,7 +566,7 @@ class Server:
         self.around.oracle.applied(first, entries, results)
 
     def _pass_snapshots(self, now: float) -> None:
-        """As `PeerSide.pass_snapshots`."""
+        """As `PeerHandler.pass_snapshots`."""
         self.snapshots.turn(now)
         for outcome in self.snapshots.take_outcomes():
             if isinstance(outcome, SnapshotReceived):
@@ -598,7 +598,7 @@ class Server:
         self._levels.heard(here.member.public_key, hello)
         self._operator._roster.greeted(here.member.id, here.member.public_key)
 
-    def _told(self, fact: Fact) -> None:
+    def _told(self, fact: LogEvent) -> None:
         """A server answers the request that has met a fault of the program, and lives on. Here it is a finding."""
         if fact.name == "request failed":
             raise Violation(0, "a request met a fault of the program", **fact.values)
@@ -645,7 +645,7 @@ class Server:
             self.node.completed(completion, self.now())
 
     def _leadership_changed(self) -> None:
-        """As `ClientSide.leadership_changed`."""
+        """As `ClientHandler.leadership_changed`."""
         leading, led = self.node.leading, self.node.raft.replica.leader is not None
         if self._was_leading and not leading:
             self._proposals.leadership_lost()
@@ -719,7 +719,7 @@ class Server:
     # --- for the operator --------------------------------------------------------------------------------------------
 
     def found(self, configuration: Configuration) -> None:
-        self.act(self.life, lambda: self.node.found(Founded(configuration), self.now()))
+        self.act(self.life, lambda: self.node.found(Bootstrapped(configuration), self.now()))
 
     @property
     def leads(self) -> bool:

@@ -33,7 +33,7 @@ from tests.correctness.sim.virtual.partitions import SHAPES
 from tests.correctness.sim.virtual.server import Server
 from tests.correctness.sim.virtual.tearing import SECTOR, mixed, torn
 from tests.correctness.sim.virtual.writer import VirtualWriter
-from tests.correctness.sim.world import World, memory_folder
+from tests.correctness.sim.world import World, memory_directory
 from tests.unit.storage.wal import read_frames
 
 NAMES = ["s1", "s2", "s3", "s4", "s5"]
@@ -124,8 +124,8 @@ def test_partitions_cut_some_links_between_members_and_not_all(shape: str) -> No
 
 @pytest.mark.parametrize("seed", range(25))
 def test_a_power_cut_leaves_what_was_finished_and_a_prefix_of_what_was_not(seed: int) -> None:
-    with memory_folder() as folder:
-        world = World(Options(seed), folder)
+    with memory_directory() as directory:
+        world = World(Options(seed), directory)
         disk = Disk(world.around, "d1", Chance(f"disk/{seed}"))
         store = disk.open()
         finished: list[object] = []
@@ -151,8 +151,8 @@ def test_a_power_cut_leaves_what_was_finished_and_a_prefix_of_what_was_not(seed:
 
 @pytest.mark.parametrize("seed", range(25))
 def test_a_power_cut_in_the_helpers_work_leaves_the_state_whole_and_nothing_unsynced_counts(seed: int) -> None:
-    with memory_folder() as folder:
-        world = World(Options(seed), folder)
+    with memory_directory() as directory:
+        world = World(Options(seed), directory)
         around, chance = world.around, Chance(f"helper/{seed}")
         disk = Disk(around, "d1", chance)
         store, files = disk.open(), disk.files
@@ -181,7 +181,7 @@ def test_a_power_cut_in_the_helpers_work_leaves_the_state_whole_and_nothing_unsy
         assert safe <= again.applied <= 20
         again.close()
         disk.files.remove_all_but({name})
-        assert not list(disk.folder.glob("snapshot-*"))
+        assert not list(disk.directory.glob("snapshot-*"))
 
 
 @pytest.mark.parametrize("seed", range(10))
@@ -208,8 +208,8 @@ def test_what_was_not_written_stays_also_in_a_sector_that_was(seed: int) -> None
 
 @pytest.mark.parametrize("seed", range(25))
 def test_after_a_flipped_bit_the_log_is_refused_or_whole_or_knows_what_it_lacks(seed: int) -> None:
-    with memory_folder() as folder:
-        around, chance = World(Options(seed), folder).around, Chance(f"flip/{seed}")
+    with memory_directory() as directory:
+        around, chance = World(Options(seed), directory).around, Chance(f"flip/{seed}")
         disk = Disk(around, "d1", chance)
         store = disk.open()
         writer = VirtualWriter(around, store, disk.condition, chance.branch("writer"), lambda: 0.0, lambda _: None)
@@ -218,7 +218,7 @@ def test_after_a_flipped_bit_the_log_is_refused_or_whole_or_knows_what_it_lacks(
             if number == 15:
                 store.checkpoint()
         disk.cut(writer)
-        before = {path: path.read_bytes() for path in disk.folder.iterdir()}
+        before = {path: path.read_bytes() for path in disk.directory.iterdir()}
         assert disk.flip() in ("log", "log wal", "mark")
         assert disk.flip() == ""
         changed = [path for path, content in before.items() if path.read_bytes() != content]
@@ -236,8 +236,8 @@ def test_after_a_flipped_bit_the_log_is_refused_or_whole_or_knows_what_it_lacks(
 @pytest.mark.parametrize("flipped", [8, 2000])
 def test_a_bit_that_no_reader_looks_at_is_no_damage_before_the_next_start(flipped: int) -> None:
     """Found by seed 4215: it lay in the WAL, of which the file already had all pages."""
-    with memory_folder() as folder:
-        disk = Disk(World(Options(1), folder).around, "d1", Chance("unread"))
+    with memory_directory() as directory:
+        disk = Disk(World(Options(1), directory).around, "d1", Chance("unread"))
         disk.open().close()
         path = disk.files.path(disk.files.new_name(0))
         wal = path.with_name(f"{path.name}-wal")
@@ -257,13 +257,13 @@ def test_a_bit_that_no_reader_looks_at_is_no_damage_before_the_next_start(flippe
             file.write(bytes([byte ^ 1]))
         assert disk.damage(path.name) == ""
         with pytest.raises(DamagedError):
-            Machine.open(str(shutil.copytree(disk.folder, folder / "next") / path.name))
+            Machine.open(str(shutil.copytree(disk.directory, directory / "next") / path.name))
         machine.close()
 
 
 def test_a_full_disk_holds_writes_up_until_there_is_space_and_a_failing_one_ends_the_process() -> None:
-    with memory_folder() as folder:
-        world = World(Options(1), folder)
+    with memory_directory() as directory:
+        world = World(Options(1), directory)
         around, chance = world.around, Chance("full")
         disk = Disk(around, "d1", chance)
         done: list[Completion] = []
@@ -300,8 +300,8 @@ def test_a_full_disk_holds_writes_up_until_there_is_space_and_a_failing_one_ends
 
 def test_a_base_that_was_stored_before_the_mark_failed_is_not_taken_for_forgetting() -> None:
     """Found by seeds 1717, 1849 and 1945: the judge was never told of the base, as the process ended."""
-    with memory_folder() as folder:
-        world = World(Options(1), folder)
+    with memory_directory() as directory:
+        world = World(Options(1), directory)
         around, chance = world.around, Chance("base")
         disk = Disk(around, "d1", chance)
         store = disk.open()
@@ -346,17 +346,17 @@ def test_lines_of_a_trace_hold_no_bytes() -> None:
 
 
 def test_nothing_is_left_behind_in_memory_backed_storage() -> None:
-    with memory_folder() as folder:
-        assert folder.is_dir()
-    assert not folder.exists()
-    assert folder.parent in (Path("/dev/shm"), Path(tempfile.gettempdir()))
+    with memory_directory() as directory:
+        assert directory.is_dir()
+    assert not directory.exists()
+    assert directory.parent in (Path("/dev/shm"), Path(tempfile.gettempdir()))
 
 
 def test_a_healed_cluster_has_time_for_the_longest_election_timer() -> None:
     """Found by seed 3686: a stalled disk had taught two servers to wait for ten seconds, or up to forty."""
     for seed in range(20):
-        with memory_folder() as folder:
-            world = World(Options(seed), folder)
+        with memory_directory() as directory:
+            world = World(Options(seed), directory)
             raft = world.around.tuning.raft
             longest = raft.max_election_timeout * (2 + (len(world.around.tuning.priorities) > 1) * 2)
             assert world.patience >= longest + 20.0

@@ -47,7 +47,7 @@ def test_a_join_token_sets_up_one_agent(tmp_path: Path, server: Server) -> None:
         with Client([(f"{HOST}:{server.client_port}", server.public_key)], token=root, timeout=60) as client:
             with first.running():
                 first.ask(RegisterService(ServiceDefinition("web", "web", port=80), ()))
-                wait_for(lambda: first.figures()["unsynced"] == 0 and "h1" in nodes(client))
+                wait_for(lambda: first.metrics()["unsynced"] == 0 and "h1" in nodes(client))
                 assert not [one for one in first.lines() if "denied" in str(one["event"])]
             with second.running():
                 wait_for(lambda: any("no token yet" in str(one["event"]) for one in second.lines()))
@@ -55,7 +55,7 @@ def test_a_join_token_sets_up_one_agent(tmp_path: Path, server: Server) -> None:
             join.unlink()
             with first.running():
                 first.ask(RegisterService(ServiceDefinition("late", "late", port=81), ()))
-                wait_for(lambda: first.figures()["unsynced"] == 0)
+                wait_for(lambda: first.metrics()["unsynced"] == 0)
     kept = tmp_path / "h1" / "data" / "token"
     assert kept.stat().st_mode & 0o77 == 0
     assert kept.read_text().strip() not in json.dumps(first.lines())
@@ -73,12 +73,12 @@ def test_an_agent_that_has_lost_its_folder_gets_in_again_and_says_why_it_waits(t
             join.write_text("secret-of-join")
             with agent.running():
                 wait_for(lambda: "h1" in nodes(client))
-                wait_for(lambda: agent.figures()["unsynced"] == 0)
+                wait_for(lambda: agent.metrics()["unsynced"] == 0)
             shutil.rmtree(tmp_path / "h1" / "data")
             with agent.running():
-                wait_for(lambda: "just ended" in str(agent.figures()["problem"]))
-                wait_for(lambda: (agent.figures()["token"], agent.figures()["unsynced"]) == ("valid", 0))
-                assert agent.figures()["problem"] == ""
+                wait_for(lambda: "just ended" in str(agent.metrics()["problem"]))
+                wait_for(lambda: (agent.metrics()["token"], agent.metrics()["unsynced"]) == ("valid", 0))
+                assert agent.metrics()["problem"] == ""
 
 
 def test_an_agent_that_was_there_before_access_control_gets_a_token(tmp_path: Path, server: Server) -> None:
@@ -89,7 +89,7 @@ def test_an_agent_that_was_there_before_access_control_gets_a_token(tmp_path: Pa
         with Client([(address, server.public_key)], timeout=60) as client:  # below level 9 nobody proves himself
             wait_for(lambda: client.info(address).figures["feature_level"] == levels.SUPPORTED)
         with agent.running():
-            wait_for(lambda: agent.figures()["unsynced"] == 0)
+            wait_for(lambda: agent.metrics()["unsynced"] == 0)
             root = bootstrap(server)
         with Client([(f"{HOST}:{server.client_port}", server.public_key)], token=root, timeout=60) as client:
             client.write(AclSetToken("join", sha256(b"secret-of-join").digest(), method=JOIN))
@@ -97,7 +97,7 @@ def test_an_agent_that_was_there_before_access_control_gets_a_token(tmp_path: Pa
         join.write_text("secret-of-join")
         agent.config.write_text(f'join_token_file = "{join}"\n{agent.config.read_text()}')
         with agent.running():
-            wait_for(lambda: (agent.figures()["token"], agent.figures()["unsynced"]) == ("valid", 0))
+            wait_for(lambda: (agent.metrics()["token"], agent.metrics()["unsynced"]) == ("valid", 0))
 
 
 def test_a_host_proves_itself_by_what_others_cannot_guess(tmp_path: Path) -> None:
@@ -167,4 +167,4 @@ def test_a_revoked_token_ends_everywhere_as_soon_as_it_is_told(tmp_path: Path, s
                     continue
                 raise AssertionError("a deleted token wrote")
             assert waiting.result(60) == 403
-            subscribed.end()
+            subscribed.close()

@@ -15,8 +15,8 @@ from coordd.messages.query import TokenRules
 from coordd.quotas import OverShareError
 from coordd_agent.access import local_permissions
 from coordd_agent.access.tokens import OwnToken, Tokens, read_token
-from coordd_agent.catalog.heartbeats import Beats
-from coordd_agent.httpserver.rate_limit import MOST_BUCKETS, Rates, other_host
+from coordd_agent.catalog.heartbeats import Heartbeats
+from coordd_agent.httpserver.rate_limit import MAX_BUCKETS, Rates, other_host
 from coordd_agent.services.registrations import NO_REGISTRATIONS, register
 from coordd_agent.settings import AgentSettings, EtcdSettings
 from tests.unit.agent.fakes import FakeCluster, eventually, running
@@ -31,25 +31,25 @@ async def test_each_state_is_said_once(caplog: pytest.LogCaptureFixture) -> None
     cluster = FakeCluster()
     cluster.rules = OFF
     answers: list[str] = []
-    rights = OwnToken(cluster, lambda: answers.append(rights.state))
-    async with running(rights.run()):
-        await eventually(lambda: rights.acl_enabled is False)
+    permissions = OwnToken(cluster, lambda: answers.append(permissions.state))
+    async with running(permissions.run()):
+        await eventually(lambda: permissions.acl_enabled is False)
         assert not answers
         for rules, state in ((OFF, "anonymous"), (ANONYMOUS, "anonymous"), (VALID, "valid"), (VALID, "valid")):
             cluster.rules = rules
             before = len(answers)
-            rights.ask_again()
+            permissions.ask_again()
             await eventually(lambda before=before: len(answers) > before)
             assert answers[-1] == state
-        assert rights.trusted()
-        assert rights.default_policy == "deny"
+        assert permissions.trusted()
+        assert permissions.default_policy == "deny"
         cluster.rules = TokenRules("accessor", True, False, (), "allow")
-        rights.ask_again()
-        await eventually(lambda: rights.default_policy == "allow")
+        permissions.ask_again()
+        await eventually(lambda: permissions.default_policy == "allow")
         cluster.fault = lambda thing: DeniedError("no such token")
-        rights.ask_again()
-        await eventually(lambda: rights.state == "denied")
-        assert not rights.trusted()
+        permissions.ask_again()
+        await eventually(lambda: permissions.state == "denied")
+        assert not permissions.trusted()
     said = [record.message.split(":")[0] for record in caplog.records if record.levelname == "WARNING"]
     assert said == ["everything is allowed", "the agent has no token", "the agent's token is not valid"]
 
@@ -58,26 +58,26 @@ async def test_each_state_is_said_once(caplog: pytest.LogCaptureFixture) -> None
 async def test_an_agent_that_began_without_a_token_trusts_what_it_is_told(first: TokenRules) -> None:
     cluster = FakeCluster()
     cluster.rules = first
-    rights = OwnToken(cluster, lambda: None)
-    async with running(rights.run()):
-        await eventually(lambda: rights.state != "unknown")
+    permissions = OwnToken(cluster, lambda: None)
+    async with running(permissions.run()):
+        await eventually(lambda: permissions.state != "unknown")
         cluster.rules = ANONYMOUS
-        rights.ask_again()
-        await eventually(lambda: rights.state == "anonymous" and rights.acl_enabled is True)
+        permissions.ask_again()
+        await eventually(lambda: permissions.state == "anonymous" and permissions.acl_enabled is True)
         # Else the token was lost, or access control was switched on: the agent goes on with what it knew.
-        assert rights.trusted() is (first is ANONYMOUS)
+        assert permissions.trusted() is (first is ANONYMOUS)
 
 
 async def test_without_servers_nothing_is_concluded() -> None:
     cluster = FakeCluster()
     cluster.down()
     cluster.rules = VALID
-    rights = OwnToken(cluster, lambda: None)
-    async with running(rights.run()):
-        rights.ask_again()
-        assert rights.state == "unknown"
+    permissions = OwnToken(cluster, lambda: None)
+    async with running(permissions.run()):
+        permissions.ask_again()
+        assert permissions.state == "unknown"
         cluster.up()
-        await eventually(lambda: rights.state == "valid")
+        await eventually(lambda: permissions.state == "valid")
 
 
 def test_token_file(tmp_path: Path) -> None:
@@ -110,20 +110,20 @@ def test_a_token_that_others_may_read_is_warned_of(tmp_path: Path, caplog: pytes
     assert "secret" not in message
 
 
-def beating(cluster: FakeCluster, told: list[str]) -> Beats:
+def beating(cluster: FakeCluster, told: list[str]) -> Heartbeats:
     notes = {f"on_{what}": partial(told.append, what) for what in ("unknown", "denied", "conflict")}
-    return Beats(AgentBeat("h1"), cluster, on_taken=lambda at: None, **notes)
+    return Heartbeats(AgentBeat("h1"), cluster, on_taken=lambda at: None, **notes)
 
 
 async def test_heartbeats(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("INFO")
     cluster = FakeCluster()
     told: list[str] = []
-    beats = beating(cluster, told)
-    async with running(beats.run()):
+    heartbeats = beating(cluster, told)
+    async with running(heartbeats.run()):
         # The server tells an interval of 100 ms.
         await eventually(lambda: sum(isinstance(one, AgentBeat) for one in cluster.asked) >= 4)
-        assert beats.taken_at is not None
+        assert heartbeats.taken_at is not None
         cluster.fault = lambda thing: NotFoundError("no such node")
         await eventually(lambda: told.count("unknown") >= 2)
         cluster.fault = lambda thing: ConflictError("it belongs to another agent")
@@ -143,17 +143,17 @@ async def test_a_server_that_lags_behind_a_registration_alarms_nobody(
 ) -> None:
     cluster = FakeCluster()
     told: list[str] = []
-    beats = beating(cluster, told)
+    heartbeats = beating(cluster, told)
 
     def refuse_once(thing: object) -> CoorddError:
         cluster.up()
         return refusal
 
-    async with running(beats.run()):
-        await eventually(lambda: beats.taken_at is not None)
-        taken_at = beats.taken_at
+    async with running(heartbeats.run()):
+        await eventually(lambda: heartbeats.taken_at is not None)
+        taken_at = heartbeats.taken_at
         cluster.fault = refuse_once
-        await eventually(lambda: cluster.fault is not refuse_once and beats.taken_at != taken_at)
+        await eventually(lambda: cluster.fault is not refuse_once and heartbeats.taken_at != taken_at)
     assert ("conflict" in told, caplog.messages) == (False, [])
 
 
@@ -167,14 +167,14 @@ async def test_a_heartbeat_follows_at_once_when_the_node_has_become_ours() -> No
         return NotFoundError("no such node")
 
     cluster.fault = refuse
-    beats = beating(cluster, [])
+    heartbeats = beating(cluster, [])
     async with running() as group:
-        beats.interval = 3600.0
-        group.create_task(beats.run())
+        heartbeats.interval = 3600.0
+        group.create_task(heartbeats.run())
         await eventually(lambda: bool(refused))
         cluster.up()
-        beats.beat_now()
-        await eventually(lambda: beats.taken_at is not None)
+        heartbeats.heartbeat_now()
+        await eventually(lambda: heartbeats.taken_at is not None)
 
 
 # --- which token the agent shows for what ---
@@ -224,7 +224,7 @@ def test_a_host_can_not_go_round_it_with_ever_new_tokens() -> None:
     rates = Rates(10, lambda token: False, lambda: 0.0)
     assert [rates.allow(f"t{n}", "10.0.0.1") for n in range(21)] == [True] * 20 + [False]
     assert rates.allow("t1", "10.0.0.2")
-    assert len([rates.allow(f"u{n}", "") for n in range(2 * MOST_BUCKETS)]) > len(rates._buckets) == MOST_BUCKETS
+    assert len([rates.allow(f"u{n}", "") for n in range(2 * MAX_BUCKETS)]) > len(rates._buckets) == MAX_BUCKETS
 
 
 def test_this_host_is_no_other() -> None:
@@ -244,7 +244,7 @@ def test_no_token_takes_all_places_for_services_and_checks_of_a_host(monkeypatch
         nonlocal known
         service = ServiceDefinition(id, name)
         specs = [CheckSpec(id=f"{id}-{number}", ttl_ms=60_000) for number in range(checks)]
-        local_permissions.demand_registration(authorizer, known, "here", service, {one.id for one in specs})
+        local_permissions.require_registration(authorizer, known, "here", service, {one.id for one in specs})
         known = register(known, service, specs)
 
     for number in range(12):

@@ -109,12 +109,12 @@ def test_a_known_result_stands_until_the_next_run() -> None:
 
 async def test_one_run_at_a_time_and_a_timeout_is_critical() -> None:
     reports: Reports = []
-    at_once = most = 0
+    at_once = maximum = 0
 
     async def slow() -> Outcome:
-        nonlocal at_once, most
+        nonlocal at_once, maximum
         at_once += 1
-        most = max(most, at_once)
+        maximum = max(maximum, at_once)
         try:
             await asyncio.sleep(10)
         finally:
@@ -124,7 +124,7 @@ async def test_one_run_at_a_time_and_a_timeout_is_critical() -> None:
     spec = CheckSpec(tcp="x:1", interval_ms=10, timeout_ms=40)
     async with running(run_check("c", spec, "passing", slow, lambda *one: reports.append(one))):
         await eventually(lambda: len(reports) >= 3)
-    assert most == 1
+    assert maximum == 1
     assert reports[0] == ("c", "critical", "no answer within 40 ms")
 
 

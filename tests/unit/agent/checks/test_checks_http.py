@@ -319,7 +319,7 @@ async def test_a_look_up_nobody_waits_for_any_more_leaves_nothing(monkeypatch: p
 
 async def test_threads_are_bounded() -> None:
     release = threading.Event()
-    threads = Threads(most=2)
+    threads = Threads(maximum=2)
     waiting = [asyncio.create_task(threads.call(release.wait, 100 + number)) for number in range(2)]
     await eventually(lambda: len(threads._running) == 2)
     with pytest.raises(OSError, match="2 other look-ups"):

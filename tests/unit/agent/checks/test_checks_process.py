@@ -42,9 +42,9 @@ def web() -> Iterator[str]:
     server.server_close()
 
 
-def start(folder: Path, extra: str = "") -> Agent:
+def start(directory: Path, extra: str = "") -> Agent:
     port, nobodys_port = own_ports(2)
-    return Agent(folder, port, nobodys_port, extra)
+    return Agent(directory, port, nobodys_port, extra)
 
 
 @pytest.mark.needs("mounts")

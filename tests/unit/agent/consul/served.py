@@ -9,7 +9,7 @@ from typing import Any, TypeVar, cast
 
 import msgspec
 
-from coordd.client import Ask, request_types
+from coordd.client import ClientRequest, request_types
 from coordd.errors import CoorddError, InvalidError, NoPathError
 from coordd.messages import levels
 from coordd.messages.client import (
@@ -21,7 +21,7 @@ from coordd.messages.client import (
     View,
     Written,
 )
-from coordd.messages.codec import asked_elsewhere
+from coordd.messages.codec import asked_remote
 from coordd.messages.command import (
     AgentRun,
     Command,
@@ -37,7 +37,7 @@ from coordd.messages.datacenter import DatacenterInfo, Datacenters, DatacentersR
 from coordd.messages.query import ListServices, Query, ServiceHealth
 from coordd.types import make_server_id
 from coordd_agent.access.authorizers import Authorizers
-from coordd_agent.catalog.anti_entropy import Pushed, Syncer
+from coordd_agent.catalog.anti_entropy import AntiEntropy, Pushed
 from coordd_agent.catalog.diff import LocalNode
 from coordd_agent.catalog.locality import Location
 from coordd_agent.cluster.subscriptions import Subscriptions
@@ -91,7 +91,7 @@ class StateCluster(OneServer):
         async with self._changed:
             self._changed.notify_all()
 
-    async def ask(self, ask: Ask[T]) -> T:
+    async def ask(self, ask: ClientRequest[T]) -> T:
         await asyncio.sleep(0)
         self.bodies.append(ask.body)
         if self.fault is not None:
@@ -114,13 +114,13 @@ class StateCluster(OneServer):
         if isinstance(body, Elsewhere):
             if (there := self.joined.get(body.datacenter)) is None or there.fault is not None:
                 raise NoPathError("No path to datacenter")
-            asked = asked_elsewhere(body)
+            asked = asked_remote(body)
             assert asked is not None
             there.bodies.append(asked)
             if body.service:
                 query = ServiceHealth(body.service, prepared=body.prepared)
                 if self.world.machine.failing_over(query, body.datacenter) is None:
-                    self.rights(token)[1].demand("service", body.service, "read")
+                    self.permissions(token)[1].require("service", body.service, "read")
                 token = there.token
             return await there._reply(asked, token)
         if isinstance(body, DatacentersRequest):
@@ -167,7 +167,7 @@ class StateCluster(OneServer):
         await asyncio.sleep(0)
 
     async def subscribe(self, query: Query, *, token: str | None = None) -> AsyncGenerator[View]:
-        accessor, authorizer = self.rights(self.token if token is None else token)
+        accessor, authorizer = self.permissions(self.token if token is None else token)
         machine = self.world.machine
         self.subscribed.append((query, self.token if token is None else token))
         sent = 0
@@ -213,7 +213,7 @@ class _Registrar:
         self._registry.adopt(change(self._registry.registered))
 
 
-class _Syncer(Syncer):
+class _Syncer(AntiEntropy):
     """Leaves the catalog as a test has made it."""
 
     pushes = 0
@@ -271,7 +271,7 @@ class _About:
     def default_policy(self) -> str:
         return "deny" if self.acl_enabled else "allow"
 
-    def figures(self) -> Mapping[str, str | int | float | bool]:
+    def metrics(self) -> Mapping[str, str | int | float | bool]:
         return {
             "node": self.node,
             "services": 2,

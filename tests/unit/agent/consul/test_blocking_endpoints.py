@@ -115,7 +115,7 @@ class Watched(Served):
         super().__init__()
         self.agent.acl_enabled = True
         self.cluster.world = World()
-        self.cluster.rights = lambda token: (OBJECT_ID, ALLOW_ALL)  # type: ignore[method-assign]
+        self.cluster.permissions = lambda token: (OBJECT_ID, ALLOW_ALL)  # type: ignore[method-assign]
         self.application._authorizer = self._allow_all
         self.waiters: dict[str, asyncio.Task[Got]] = {}
 

@@ -92,7 +92,7 @@ async def test_the_version_of_an_agent_stands_in_no_document_of_consuls(served: 
 
 async def test_the_first_names_of_however_many_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     """The servers give some at a time. What is in a folder is passed over."""
-    monkeypatch.setattr("coordd.state.pages.MOST_KEYS", 80)
+    monkeypatch.setattr("coordd.state.pages.MAX_KEYS", 80)
     served = Served()
     many = [f"big/{number:03}" for number in range(200)]
     for key in (*many, "big0", "big/\N{GRINNING FACE}/x", "a", "small/1", "ü"):
@@ -115,7 +115,7 @@ async def test_the_first_names_of_however_many_keys(monkeypatch: pytest.MonkeyPa
 
 async def test_keys_are_searched_for_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each page is a request of its own, and a search ends after some of them."""
-    monkeypatch.setattr("coordd.state.pages.MOST_KEYS", 3)
+    monkeypatch.setattr("coordd.state.pages.MAX_KEYS", 3)
     served = Served()
     for number in range(12):
         await served.cluster.apply(KvPut(f"a/{number:02}", b""))
@@ -126,14 +126,14 @@ async def test_keys_are_searched_for_a_while(monkeypatch: pytest.MonkeyPatch) ->
     assert (await served.get("/v1/coordd/keys?containing=limit&limit=1")).json["More"]
     assert (await served.get("/v1/coordd/keys?containing=limit&prefix=c/l")).json["Keys"] == []
 
-    monkeypatch.setattr("coordd_agent.consul.keys.kv._MOST_PAGES", 4)
+    monkeypatch.setattr("coordd_agent.consul.keys.kv._MAX_PAGES", 4)
     found = (await served.get("/v1/coordd/keys?containing=limit")).json
     assert found == {"Keys": [], "More": False, "Unsearched": True}
 
 
 async def test_a_folder_is_counted_and_deleted_but_for_what_came_later(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coordd.state.pages.MOST_KEYS", 3)
-    monkeypatch.setattr("coordd_agent.consul.keys.kv._MOST_PAGES", 3)
+    monkeypatch.setattr("coordd.state.pages.MAX_KEYS", 3)
+    monkeypatch.setattr("coordd_agent.consul.keys.kv._MAX_PAGES", 3)
     served = Served()
     for number in range(7):
         await served.cluster.apply(KvPut(f"a/{number}", b""))

@@ -14,7 +14,7 @@ from coordd_agent.consul.endpoint import Endpoint
 from coordd_agent.consul.routes import ENDPOINTS
 from coordd_agent.internal_errors import FAULTS
 from tests.compat.differential.odd import VALUES, odd
-from tests.support.odd import TEXTS
+from tests.support.odd import STRINGS
 from tests.unit.agent.consul.served import Served
 
 ENDLESS = ("/v1/agent/monitor", "/v1/agent/metrics/stream")
@@ -60,7 +60,7 @@ def body_for(endpoint: Endpoint, chance: random.Random) -> bytes:
 @settings(
     max_examples=8, deadline=None, suppress_health_check=list(HealthCheck), database=None, phases=[Phase.generate]
 )
-@given(chance=st.randoms(use_true_random=False), texts=st.lists(TEXTS, min_size=8, max_size=8))
+@given(chance=st.randoms(use_true_random=False), texts=st.lists(STRINGS, min_size=8, max_size=8))
 def test_no_request_fails_an_agent(chance: random.Random, texts: list[str]) -> None:
     async def ask_all() -> None:
         served = Served()

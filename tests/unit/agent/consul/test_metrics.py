@@ -78,14 +78,14 @@ async def test_several_sources_have_a_label() -> None:
 
 
 async def test_names_have_the_units_of_prometheus_and_keep_those_they_had() -> None:
-    figures = {
+    metrics = {
         "tick_late_ms_max": 250.0,
         "oldest_entry_age_s": 3,
         "fsync_ms": -1,
         "state_digest": "ab",
         "role": "leader",
     }
-    found = samples(exposition("coordd", {"": figures}).decode())
+    found = samples(exposition("coordd", {"": metrics}).decode())
     assert found.pop(("coordd_fsync_seconds", ())) != 0  # NaN
     assert found == {
         ("coordd_tick_late_ms_max", ()): 250.0,

@@ -94,7 +94,7 @@ async def test_changes_are_shown(served: tuple[Served, HttpClient]) -> None:
             assert isinstance(view.value, KvPairs)
             assert view.value.pairs[0].value == value
             client.kv_put("a", b"2")
-        subscribed.end()
+        subscribed.close()
 
     await on_thread(work)
 
@@ -138,7 +138,7 @@ async def test_checks_that_tell_what_a_host_has_need_a_setting(
 async def test_each_kind_of_check_says_whether_it_may_come_over_http(kind: Kind) -> None:
     check = msgspec.structs.replace(CheckSpec(), **{kind.field: "x"})
     with pytest.raises(DeniedError) if kind.about_host else nullcontext():
-        Served().agent.local.demand_for_http([check])
+        Served().agent.local.require_for_http([check])
 
 
 async def test_a_kind_of_check_can_not_leave_that_out() -> None:

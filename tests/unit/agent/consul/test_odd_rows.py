@@ -29,7 +29,7 @@ LISTS = [
     and one.path.startswith(("/v1/catalog", "/v1/health", "/v1/session"))
     and answer_type(one) is not None
 ]
-TEXTS = (
+STRINGS = (
     "x",
     "5",
     "null",
@@ -48,7 +48,7 @@ TEXTS = (
 
 
 def odd() -> Iterator[Command]:
-    for text in TEXTS:
+    for text in STRINGS:
         yield registered(CheckDetails("c", text), ServiceDetails("web", "", "web", text))
     for text in ("ms", "xms", "9" * 100 + "ms"):
         yield Register("n1", "10.0.0.1", checks=(CheckDefinition("c", "c", interval=text, timeout=text),))

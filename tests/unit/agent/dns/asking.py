@@ -13,7 +13,7 @@ from coordd_agent.dns.resolver import Resolver, Waiting
 from coordd_agent.settings import DnsSettings
 from tests.unit.agent.dns.catalog import HandmadeCatalog
 
-__all__ = ["Asker", "texts"]
+__all__ = ["Asker", "strings"]
 
 
 class Asker:
@@ -49,6 +49,6 @@ class Asker:
         return reply
 
 
-def texts(section: list[dns.rrset.RRset]) -> list[str]:
+def strings(section: list[dns.rrset.RRset]) -> list[str]:
     """Records as text, sorted: `owner ttl class type data`."""
     return sorted(line for rrset in section for line in rrset.to_text().splitlines())

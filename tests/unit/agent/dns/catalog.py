@@ -27,7 +27,7 @@ from coordd.messages.query import (
     ServiceNames,
 )
 from coordd.types import make_server_id
-from coordd_agent.cluster.remote import NO_PATH, DistantQuery, JoinedNames, JoinedServers
+from coordd_agent.cluster.remote import NO_PATH, JoinedNames, JoinedServers, RemoteQuery
 
 __all__ = ["HandmadeCatalog", "node", "server"]
 
@@ -84,7 +84,7 @@ class HandmadeCatalog:
         if isinstance(query, JoinedServers):
             known = self.joined[query.datacenter]
             return known.server_list if known is not None else None
-        if isinstance(query, DistantQuery):
+        if isinstance(query, RemoteQuery):
             there = self.joined[query.datacenter]
             return there.peek(query.query) if there is not None else NO_PATH
         if query not in self._results:

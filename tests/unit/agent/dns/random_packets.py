@@ -122,7 +122,7 @@ def limit(packet: bytes, transport: Transport, settings: DnsSettings) -> int:
 def run(packets: int, seed: int) -> Outcome:
     """Raises: AssertionError with the packet."""
     rng, outcome = random.Random(seed), Outcome()
-    settings = DnsSettings(packed_entries=1_000)
+    settings = DnsSettings(packet_cache_entries=1_000)
     resolver = Resolver(catalog(), settings, random.Random(seed))
     good = [question(rng) for _ in range(2_000)]
     before = 0
@@ -151,7 +151,7 @@ def run(packets: int, seed: int) -> Outcome:
         if number == packets // 10:
             before = memory_bytes()
     outcome.growth = memory_bytes() - before
-    assert all(len(packed) <= settings.packed_entries for packed in resolver.packed.values())
+    assert all(len(packed) <= settings.packet_cache_entries for packed in resolver.packed.values())
     return outcome
 
 

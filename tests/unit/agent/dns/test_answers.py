@@ -13,7 +13,7 @@ from coordd.messages.prepared_query import PreparedQuery
 from coordd.messages.query import ServiceHealth
 from coordd_agent.dns.packets import Transport
 from coordd_agent.settings import DnsSettings, ServiceTtl
-from tests.unit.agent.dns.asking import Asker, texts
+from tests.unit.agent.dns.asking import Asker, strings
 from tests.unit.agent.dns.catalog import HandmadeCatalog, node, server
 
 SOA = "coord. 0 IN SOA ns.coord. hostmaster.coord. "
@@ -61,7 +61,7 @@ def asker(catalog: HandmadeCatalog) -> Asker:
 
 
 def is_no_such_name(reply: dns.message.Message, domain: str = "coord") -> bool:
-    soa = texts(reply.authority)
+    soa = strings(reply.authority)
     return (
         reply.rcode() == dns.rcode.NXDOMAIN
         and not reply.answer
@@ -76,7 +76,7 @@ def is_no_such_name(reply: dns.message.Message, domain: str = "coord") -> bool:
 
 def test_addresses_of_a_service_without_critical_instances(asker: Asker) -> None:
     reply = asker.ask("web.service.coord")
-    assert texts(reply.answer) == ["web.service.coord. 0 IN A 10.0.0.1", "web.service.coord. 0 IN A 10.9.9.9"]
+    assert strings(reply.answer) == ["web.service.coord. 0 IN A 10.0.0.1", "web.service.coord. 0 IN A 10.9.9.9"]
     assert reply.flags & dns.flags.AA
     assert reply.flags & dns.flags.RD
     assert not reply.flags & dns.flags.RA
@@ -138,7 +138,7 @@ def test_what_is_answered(asker: Asker, name: str, qtype: str) -> None:
     reply = asker.ask(name, qtype)
 
     def short(section: list[dns.rrset.RRset]) -> list[str]:
-        lines = [line.replace(" 0 IN ", " ") for line in texts(section)]
+        lines = [line.replace(" 0 IN ", " ") for line in strings(section)]
         return sorted(line.removeprefix(f"{name.removesuffix('.')}. ") for line in lines)
 
     assert (short(reply.answer), short(reply.additional)) == tuple(map(sorted, ANSWERS[name, qtype]))
@@ -151,10 +151,10 @@ def test_names_end_as_the_question_does() -> None:
     catalog.server_list = (server("S1", "10.7.0.1"),)
     asker = Asker(catalog)
     srv = asker.ask("w.service.CoOrD", "SRV")
-    assert texts(srv.answer) == ["w.service.CoOrD. 0 IN SRV 1 1 1 H1.node.dc1.CoOrD."]
-    assert texts(srv.additional)[0] == "H1.node.dc1.CoOrD. 0 IN A 10.0.0.1"
-    assert texts(asker.ask("CoOrD", "NS").answer) == ["CoOrD. 0 IN NS s1.node.dc1.coord."]
-    assert texts(asker.ask("x.CoOrD").authority)[0].startswith(SOA)
+    assert strings(srv.answer) == ["w.service.CoOrD. 0 IN SRV 1 1 1 H1.node.dc1.CoOrD."]
+    assert strings(srv.additional)[0] == "H1.node.dc1.CoOrD. 0 IN A 10.0.0.1"
+    assert strings(asker.ask("CoOrD", "NS").answer) == ["CoOrD. 0 IN NS s1.node.dc1.coord."]
+    assert strings(asker.ask("x.CoOrD").authority)[0].startswith(SOA)
 
 
 def test_targets_answer_when_asked_on_their_own(asker: Asker) -> None:
@@ -225,14 +225,14 @@ def test_types_that_a_service_does_not_have(asker: Asker, qtype: str) -> None:
     reply = asker.ask("web.service.coord", qtype)
     assert reply.rcode() == dns.rcode.NOERROR
     assert not reply.answer
-    assert texts(reply.authority)[0].startswith(SOA)
+    assert strings(reply.authority)[0].startswith(SOA)
 
 
 def test_a_family_that_a_service_does_not_have(asker: Asker) -> None:
     reply = asker.ask("web.service.coord", "AAAA")
     assert (reply.rcode(), reply.answer) == (dns.rcode.NOERROR, [])
-    assert texts(reply.authority)[0].startswith(SOA)
-    assert texts(asker.ask("six.service.coord", "AAAA").answer) == ["six.service.coord. 0 IN AAAA fd00::3"]
+    assert strings(reply.authority)[0].startswith(SOA)
+    assert strings(asker.ask("six.service.coord", "AAAA").answer) == ["six.service.coord. 0 IN AAAA fd00::3"]
 
 
 @pytest.mark.parametrize("qtype", ["ANY", "TXT"])
@@ -246,8 +246,8 @@ def test_a_nodes_tagged_address_has_a_name_of_its_own_in_srv_records() -> None:
     catalog.add(both, ServiceDefinition("a", "a", port=80), "passing")
     srv = Asker(catalog).ask("a.service.coord", "SRV")
     target = f"{'fd00' + '0' * 27 + '1'}.addr.dc1.coord."
-    assert texts(srv.answer) == [f"a.service.coord. 0 IN SRV 1 1 80 {target}"]
-    assert texts(srv.additional) == [f"{target} 0 IN AAAA fd00::1"]
+    assert strings(srv.answer) == [f"a.service.coord. 0 IN SRV 1 1 80 {target}"]
+    assert strings(srv.additional) == [f"{target} 0 IN AAAA fd00::1"]
 
 
 def test_an_ipv4_address_is_the_tagged_one_too_where_there_is_no_ipv6_address() -> None:
@@ -257,11 +257,11 @@ def test_an_ipv4_address_is_the_tagged_one_too_where_there_is_no_ipv6_address() 
     catalog.add(far, ServiceDefinition("a", "a", port=80), "passing")
     catalog.add(far, own, "passing")
     asker = Asker(catalog)
-    assert texts(asker.ask("far.node.coord", "ANY").answer) == ["far.node.coord. 0 IN A 10.0.0.7"]
-    assert texts(asker.ask("b.service.coord", "ANY").answer) == ["b.service.coord. 0 IN A 10.0.0.8"]
+    assert strings(asker.ask("far.node.coord", "ANY").answer) == ["far.node.coord. 0 IN A 10.0.0.7"]
+    assert strings(asker.ask("b.service.coord", "ANY").answer) == ["b.service.coord. 0 IN A 10.0.0.8"]
     for name, target in (("a", "0a000007"), ("b", "0a000008")):
         srv = asker.ask(f"{name}.service.coord", "SRV")
-        assert texts(srv.answer) == [f"{name}.service.coord. 0 IN SRV 1 1 80 {target}.addr.dc1.coord."]
+        assert strings(srv.answer) == [f"{name}.service.coord. 0 IN SRV 1 1 80 {target}.addr.dc1.coord."]
 
 
 def test_an_address_that_is_no_host_has_no_records() -> None:
@@ -271,7 +271,7 @@ def test_an_address_that_is_no_host_has_no_records() -> None:
         service = ServiceDefinition(name, "web", port=80, address=address)
         catalog.add(node(name, f"{name} is no host"), service, "passing")
     asker = Asker(catalog)
-    assert texts(asker.ask("web.service.coord", "A").answer) == ["web.service.coord. 0 IN A 10.0.0.3"]
+    assert strings(asker.ask("web.service.coord", "A").answer) == ["web.service.coord. 0 IN A 10.0.0.3"]
     assert len(asker.ask("web.service.coord", "SRV").answer) == 1
     assert not asker.ask("a.node.coord", "A").answer
 
@@ -280,7 +280,7 @@ def test_an_ipv4_address_that_is_written_as_ipv6() -> None:
     catalog = HandmadeCatalog()
     catalog.add(node("h1", "::ffff:10.0.0.1"), ServiceDefinition("a", "a", port=80), "passing")
     asker = Asker(catalog)
-    assert texts(asker.ask("a.service.coord").answer) == ["a.service.coord. 0 IN A 10.0.0.1"]
+    assert strings(asker.ask("a.service.coord").answer) == ["a.service.coord. 0 IN A 10.0.0.1"]
     assert asker.ask("1.0.0.10.in-addr.arpa", "PTR").answer
 
 
@@ -301,13 +301,13 @@ def test_wan_addresses_for_those_outside() -> None:
             ("b.service", "A"),
         ]
         return [
-            line.split()[-1] for name, qtype in questions for line in texts(asker.ask(f"{name}.coord", qtype).answer)
+            line.split()[-1] for name, qtype in questions for line in strings(asker.ask(f"{name}.coord", qtype).answer)
         ]
 
     assert addresses(inside) == ["10.0.0.1", "10.0.0.1", "10.0.0.9"]
     assert addresses(outside) == ["192.0.2.1", "2001:db8::1", "192.0.2.1", "2001:db8::1", "192.0.2.9"]
     srv = outside.ask("b.service.coord", "SRV")
-    assert texts(srv.answer) == ["b.service.coord. 0 IN SRV 1 1 8080 c0000209.addr.dc1.coord."]
+    assert strings(srv.answer) == ["b.service.coord. 0 IN SRV 1 1 8080 c0000209.addr.dc1.coord."]
 
 
 def test_instances_on_a_node_with_a_host_name(catalog: HandmadeCatalog) -> None:
@@ -315,10 +315,10 @@ def test_instances_on_a_node_with_a_host_name(catalog: HandmadeCatalog) -> None:
     catalog.add(node("alias", "h1.node.coord"), ServiceDefinition("near", "near", port=8), "passing")
     asker = Asker(catalog)
     far, near = (asker.ask(f"{name}.service.coord", "SRV") for name in ("far", "near"))
-    assert texts(far.answer) == ["far.service.coord. 0 IN SRV 1 1 7 far.example.com."]
+    assert strings(far.answer) == ["far.service.coord. 0 IN SRV 1 1 7 far.example.com."]
     assert not far.additional
-    assert texts(near.answer) == ["near.service.coord. 0 IN SRV 1 1 8 h1.node.coord."]
-    assert texts(near.additional) == ["h1.node.coord. 0 IN A 10.0.0.1"]
+    assert strings(near.answer) == ["near.service.coord. 0 IN SRV 1 1 8 h1.node.coord."]
+    assert strings(near.additional) == ["h1.node.coord. 0 IN A 10.0.0.1"]
     # A node's own name tells also the metadata of the node that it leads to, a service's doesn't.
     assert len(asker.ask("alias.node.coord").answer) == 3
     assert len(asker.ask("near.service.coord").answer) == 2
@@ -336,7 +336,7 @@ def test_an_alias_comes_with_the_family_that_was_asked_for_or_with_the_other(cat
         ("alias", "AAAA", "both.node.coord. 0 IN AAAA fd00::9"),
         ("digits", "A", f"{'fd00' + '0' * 27 + '1'}.addr.coord. 0 IN AAAA fd00::1"),
     ):
-        assert address in texts(asker.ask(f"{name}.node.coord", qtype).answer)
+        assert address in strings(asker.ask(f"{name}.node.coord", qtype).answer)
 
 
 def test_srv_leads_to_the_ipv6_address_of_a_service_that_has_both(catalog: HandmadeCatalog) -> None:
@@ -345,13 +345,13 @@ def test_srv_leads_to_the_ipv6_address_of_a_service_that_has_both(catalog: Handm
     definition = ServiceDefinition("main6", "main6", port=1, address="fd00::5", tagged_addresses=tagged)
     catalog.add(node("h1", "10.0.0.1"), definition, "passing")
     reply = Asker(catalog).ask("main6.service.coord", "SRV")
-    assert texts(reply.additional) == [f"fd00{'0' * 27}5.addr.dc1.coord. 0 IN AAAA fd00::5"]
+    assert strings(reply.additional) == [f"fd00{'0' * 27}5.addr.dc1.coord. 0 IN AAAA fd00::5"]
 
 
 def test_an_alias_that_lacks_the_family_asked_for_comes_with_the_other(catalog: HandmadeCatalog) -> None:
     catalog.add_node(node("half", "half.example.com", tagged={"lan_ipv4": "10.0.0.9"}))
     catalog.add_node(node("alias", "half.node.coord"))
-    answer = texts(Asker(catalog).ask("alias.node.coord", "AAAA").answer)
+    answer = strings(Asker(catalog).ask("alias.node.coord", "AAAA").answer)
     assert answer == ["alias.node.coord. 0 IN CNAME half.node.coord.", "half.node.coord. 0 IN A 10.0.0.9"]
 
 
@@ -367,14 +367,14 @@ def test_an_alias_of_a_prepared_query(catalog: HandmadeCatalog) -> None:
     asker = Asker(catalog)
     found = "best.web.query.coord. 0 IN A 10.0.0.1"
     for name in ("far.service.coord", "far.node.coord"):
-        assert texts(asker.ask(name).answer) == [found, f"{name}. 0 IN CNAME best.web.query.coord."]
-    assert texts(asker.ask("far.service.coord", "SRV").additional) == [found]
+        assert strings(asker.ask(name).answer) == [found, f"{name}. 0 IN CNAME best.web.query.coord."]
+    assert strings(asker.ask("far.service.coord", "SRV").additional) == [found]
 
 
 def test_a_service_that_leads_to_itself_has_the_address_of_its_node_for_that_family(catalog: HandmadeCatalog) -> None:
     far = node("far", "far.example.com", tagged={"lan_ipv4": "10.0.0.9"})
     catalog.add(far, ServiceDefinition("own", "own", port=7, address="own.service.coord"), "passing")
-    assert texts(Asker(catalog).ask("own.service.coord").answer) == ["own.service.coord. 0 IN A 10.0.0.9"]
+    assert strings(Asker(catalog).ask("own.service.coord").answer) == ["own.service.coord. 0 IN A 10.0.0.9"]
 
 
 def test_three_aliases_are_followed(catalog: HandmadeCatalog) -> None:
@@ -392,7 +392,7 @@ def test_aliases_in_a_circle_come_to_an_end(catalog: HandmadeCatalog) -> None:
 
 def test_only_passing(catalog: HandmadeCatalog) -> None:
     asker = Asker(catalog, DnsSettings(only_passing=True))
-    assert texts(asker.ask("web.service.coord").answer) == ["web.service.coord. 0 IN A 10.0.0.1"]
+    assert strings(asker.ask("web.service.coord").answer) == ["web.service.coord. 0 IN A 10.0.0.1"]
 
 
 def test_ttl_by_the_longest_name_that_fits(catalog: HandmadeCatalog) -> None:
@@ -436,7 +436,7 @@ def test_names_that_cannot_stand_in_dns_are_left_out() -> None:
     catalog = HandmadeCatalog()
     catalog.add(node("bad..node", "10.0.0.1"), ServiceDefinition("w", "w", port=1), "passing")
     reply = Asker(catalog).ask("w.service.coord", "SRV")
-    assert texts(reply.answer) == ["w.service.coord. 0 IN SRV 1 1 1 0a000001.addr.dc1.coord."]
+    assert strings(reply.answer) == ["w.service.coord. 0 IN SRV 1 1 1 0a000001.addr.dc1.coord."]
 
 
 def test_prepared_queries(catalog: HandmadeCatalog) -> None:
@@ -446,7 +446,7 @@ def test_prepared_queries(catalog: HandmadeCatalog) -> None:
         "sick": PreparedQuery("down"),
     }
     asker = Asker(catalog, DnsSettings(service_ttl=(ServiceTtl(name="web", ttl_s=4),)))
-    assert texts(asker.ask("best.WEB.query.coord").answer) == ["best.WEB.query.coord. 7 IN A 10.0.0.1"]
+    assert strings(asker.ask("best.WEB.query.coord").answer) == ["best.WEB.query.coord. 7 IN A 10.0.0.1"]
     assert len(asker.ask("_any._tcp.query.dc1.coord", "SRV").answer[0]) == 2
     assert len(asker.ask("_best.web._tcp.query.coord", "SRV").answer[0]) == 1
     assert is_no_such_name(asker.ask("_any._udp.query.coord", "SRV"))
@@ -464,14 +464,14 @@ def test_a_node_by_its_id_or_the_beginning_of_it(catalog: HandmadeCatalog) -> No
     catalog.add_node(msgspec.structs.replace(node("known", "10.0.0.7"), node_id=node_id))
     asker = Asker(catalog)
     for name in (node_id, node_id[:8], node_id[:13]):
-        assert texts(asker.ask(f"{name}.node.coord").answer) == [f"{name}.node.coord. 0 IN A 10.0.0.7"]
+        assert strings(asker.ask(f"{name}.node.coord").answer) == [f"{name}.node.coord. 0 IN A 10.0.0.7"]
     assert asker.ask(f"{node_id[:7]}.node.coord").rcode() == dns.rcode.NXDOMAIN
 
 
 def test_metadata_can_be_left_out(catalog: HandmadeCatalog) -> None:
     asker = Asker(catalog, DnsSettings(node_meta_txt=False))
     assert not asker.ask("h1.node.coord").additional
-    assert not [line for line in texts(asker.ask("web.service.coord", "SRV").additional) if " TXT " in line]
+    assert not [line for line in strings(asker.ask("web.service.coord", "SRV").additional) if " TXT " in line]
     assert len(asker.ask("h1.node.coord", "ANY").answer) == 2
 
 
@@ -484,12 +484,12 @@ def test_nodes_say_nothing_without_soa(asker: Asker, name: str, qtype: str) -> N
 
 
 def test_addresses_in_names(asker: Asker) -> None:
-    assert texts(asker.ask("0A000001.ADDR.coord").answer) == ["0a000001.addr.coord. 0 IN A 10.0.0.1"]
+    assert strings(asker.ask("0A000001.ADDR.coord").answer) == ["0a000001.addr.coord. 0 IN A 10.0.0.1"]
     wrong = asker.ask("0a000001.addr.anything.coord", "AAAA")
     assert (wrong.answer, wrong.authority) == ([], [])
-    assert texts(wrong.additional) == ["0a000001.addr.anything.coord. 0 IN A 10.0.0.1"]
+    assert strings(wrong.additional) == ["0a000001.addr.anything.coord. 0 IN A 10.0.0.1"]
     six = "fd00" + "0" * 27 + "1"
-    assert texts(asker.ask(f"{six}.addr.dc1.coord", "AAAA").answer) == [f"{six}.addr.dc1.coord. 0 IN AAAA fd00::1"]
+    assert strings(asker.ask(f"{six}.addr.dc1.coord", "AAAA").answer) == [f"{six}.addr.dc1.coord. 0 IN AAAA fd00::1"]
     short = asker.ask("0a00.addr.coord")
     assert (short.rcode(), short.answer, short.authority) == (dns.rcode.NOERROR, [], [])
 
@@ -498,7 +498,7 @@ def test_reverse_names_have_a_ptr_record_for_every_type(asker: Asker) -> None:
     name = "1.0.0.10.in-addr.arpa"
     for qtype in ("A", "ANY", "TXT", "SOA"):
         reply = asker.ask(name, qtype)
-        assert texts(reply.answer) == [f"{name}. 0 IN PTR h1.node.dc1.coord."]
+        assert strings(reply.answer) == [f"{name}. 0 IN PTR h1.node.dc1.coord."]
         assert bool(reply.authority) == (qtype == "SOA")
 
 
@@ -511,13 +511,13 @@ def test_reverse_names_of_nobody(asker: Asker, name: str) -> None:
 
 def test_the_zone(asker: Asker) -> None:
     soa = asker.ask("whatever.service.coord", "SOA")
-    assert texts(soa.answer)[0].startswith(SOA)
+    assert strings(soa.answer)[0].startswith(SOA)
     assert len(soa.authority[0]) == 3
     ns = asker.ask("coord", "NS")
     targets = {record.target.to_text() for record in ns.answer[0]}
     assert len(targets) == 3
     assert targets == {rrset.name.to_text() for rrset in ns.additional}
-    assert texts(asker.ask("s1.node.dc1.coord").answer) == ["s1.node.dc1.coord. 0 IN A 10.7.0.1"]
+    assert strings(asker.ask("s1.node.dc1.coord").answer) == ["s1.node.dc1.coord. 0 IN A 10.7.0.1"]
 
 
 @pytest.mark.parametrize("name", ["service.coord", "web.service.coord", "dc1.coord", "service.consul"])
@@ -530,14 +530,14 @@ def test_below_the_zone_there_are_no_name_servers(asker: Asker, name: str) -> No
 def test_servers_are_the_service_consul_unless_somebody_else_is(catalog: HandmadeCatalog) -> None:
     asker = Asker(catalog)
     assert len(asker.ask("consul.service.coord", tcp=True).answer[0]) == 4
-    srv = texts(asker.ask("consul.service.coord", "SRV").answer)
+    srv = strings(asker.ask("consul.service.coord", "SRV").answer)
     assert {line.split()[6] for line in srv} == {"8310"}
     catalog.add_node(node("s1", "10.7.0.1", {"rack": "r7"}))
-    assert 's1.node.dc1.coord. 0 IN TXT "rack=r7"' in texts(
+    assert 's1.node.dc1.coord. 0 IN TXT "rack=r7"' in strings(
         Asker(catalog).ask("consul.service.coord", "SRV", tcp=True).additional
     )
     catalog.prepared = {"servers": PreparedQuery("Consul", node_meta={"rack": "r7"})}
-    assert texts(Asker(catalog).ask("servers.query.coord").answer) == ["servers.query.coord. 0 IN A 10.7.0.1"]
+    assert strings(Asker(catalog).ask("servers.query.coord").answer) == ["servers.query.coord. 0 IN A 10.7.0.1"]
     catalog.prepared = {
         "voters": PreparedQuery("consul", service_meta={"non_voter": "false"}),
         "learners": PreparedQuery("consul", service_meta={"non_voter": "true"}),
@@ -545,7 +545,7 @@ def test_servers_are_the_service_consul_unless_somebody_else_is(catalog: Handmad
     assert len(Asker(catalog).ask("voters.query.coord", tcp=True).answer[0]) == 4
     assert not Asker(catalog).ask("learners.query.coord").answer
     catalog.add(node("h1", "10.0.0.1"), ServiceDefinition("consul", "consul", port=8300), "passing")
-    assert texts(Asker(catalog).ask("consul.service.coord").answer) == ["consul.service.coord. 0 IN A 10.0.0.1"]
+    assert strings(Asker(catalog).ask("consul.service.coord").answer) == ["consul.service.coord. 0 IN A 10.0.0.1"]
 
 
 def test_other_domains_are_refused(asker: Asker) -> None:
@@ -566,7 +566,7 @@ def test_a_domain_in_another_one(catalog: HandmadeCatalog) -> None:
     asker = Asker(catalog, DnsSettings(domain="consul", alt_domain="test.consul"))
     assert asker.ask("web.service.test.consul").answer
     srv = asker.ask("web.service.test.consul", "SRV")
-    assert any(line.endswith("h1.node.dc1.test.consul.") for line in texts(srv.answer))
+    assert any(line.endswith("h1.node.dc1.test.consul.") for line in strings(srv.answer))
 
 
 # --- what is not known ------------------------------------------------------------------------------------------------
@@ -617,4 +617,4 @@ def test_weight_by_status(status: CheckStatus, weight: int) -> None:
     catalog = HandmadeCatalog()
     service = ServiceDefinition("w", "w", port=1, weight_passing=5, weight_warning=0)
     catalog.add(node("h1", "10.0.0.1"), service, "passing", status)
-    assert texts(Asker(catalog).ask("w.service.coord", "SRV").answer)[0].split()[5] == str(weight)
+    assert strings(Asker(catalog).ask("w.service.coord", "SRV").answer)[0].split()[5] == str(weight)

@@ -7,9 +7,9 @@ import pytest
 from coordd.messages.command import ServiceDefinition
 from coordd.messages.prepared_query import PreparedQuery
 from coordd.messages.query import ListServices, ServiceHealth
-from coordd_agent.cluster.remote import DistantQuery, JoinedNames
+from coordd_agent.cluster.remote import JoinedNames, RemoteQuery
 from coordd_agent.dns.packets import Transport
-from tests.unit.agent.dns.asking import Asker, texts
+from tests.unit.agent.dns.asking import Asker, strings
 from tests.unit.agent.dns.catalog import HandmadeCatalog, node, server
 
 
@@ -33,13 +33,13 @@ def catalog() -> HandmadeCatalog:
 def test_names_lead_to_another_datacenter(catalog: HandmadeCatalog) -> None:
     asker = Asker(catalog)
     for name in ("web.service.dc2.coord", "blue.web.service.dc2.dc.coord", "_web._tcp.service.DC2.coord"):
-        assert texts(asker.ask(name).answer)[0].endswith(" 0 IN A 192.0.2.2")
-    assert texts(asker.ask("standby.service.dc2.coord").answer) == ["standby.service.dc2.coord. 0 IN A 10.2.0.1"]
-    assert texts(asker.ask("far.node.dc2.coord").answer) == ["far.node.dc2.coord. 0 IN A 10.2.0.1"]
-    assert texts(asker.ask("best.query.dc2.coord").answer) == ["best.query.dc2.coord. 0 IN A 10.2.0.1"]
-    (srv,) = texts(asker.ask("web.service.dc2.coord", "SRV").answer)
+        assert strings(asker.ask(name).answer)[0].endswith(" 0 IN A 192.0.2.2")
+    assert strings(asker.ask("standby.service.dc2.coord").answer) == ["standby.service.dc2.coord. 0 IN A 10.2.0.1"]
+    assert strings(asker.ask("far.node.dc2.coord").answer) == ["far.node.dc2.coord. 0 IN A 10.2.0.1"]
+    assert strings(asker.ask("best.query.dc2.coord").answer) == ["best.query.dc2.coord. 0 IN A 10.2.0.1"]
+    (srv,) = strings(asker.ask("web.service.dc2.coord", "SRV").answer)
     assert srv.endswith("SRV 1 1 81 c0000202.addr.dc2.coord.")
-    assert texts(asker.ask("standby.service.dc2.coord", "SRV").answer)[0].endswith("far.node.dc2.coord.")
+    assert strings(asker.ask("standby.service.dc2.coord", "SRV").answer)[0].endswith("far.node.dc2.coord.")
 
 
 def test_a_query_of_another_datacenter_fails_over_from_there(catalog: HandmadeCatalog) -> None:
@@ -53,8 +53,8 @@ def test_a_query_of_another_datacenter_fails_over_from_there(catalog: HandmadeCa
     there.prepared["third"] = PreparedQuery("cache", datacenters=("dc2", "dc1", "dc4"))
     there.prepared["none"] = PreparedQuery("db", datacenters=("dc4",))
     asker = Asker(catalog)
-    assert texts(asker.ask("own.query.dc2.coord").answer) == ["own.query.dc2.coord. 0 IN A 10.0.0.1"]
-    assert texts(asker.ask("third.query.dc2.coord").answer) == ["third.query.dc2.coord. 0 IN A 10.4.0.1"]
+    assert strings(asker.ask("own.query.dc2.coord").answer) == ["own.query.dc2.coord. 0 IN A 10.0.0.1"]
+    assert strings(asker.ask("third.query.dc2.coord").answer) == ["third.query.dc2.coord. 0 IN A 10.4.0.1"]
     assert asker.ask("none.query.dc2.coord").rcode() == dns.rcode.NXDOMAIN
 
 
@@ -62,7 +62,7 @@ def test_a_wan_address_that_an_agent_has_filled_in_hides_no_other(catalog: Handm
     there = catalog.joined["dc2"]
     tagged = {"wan_ipv4": ("10.2.0.9", 80), "wan": ("192.0.2.9", 81)}
     there.add(node("far", "10.2.0.1"), ServiceDefinition("db", "db", (), "10.2.0.9", 80, {}, tagged), "passing")
-    assert texts(Asker(catalog).ask("db.service.dc2.coord").answer) == ["db.service.dc2.coord. 0 IN A 192.0.2.9"]
+    assert strings(Asker(catalog).ask("db.service.dc2.coord").answer) == ["db.service.dc2.coord. 0 IN A 192.0.2.9"]
 
 
 def test_the_servers_of_another_datacenter_are_its_service_consul(catalog: HandmadeCatalog) -> None:
@@ -71,25 +71,25 @@ def test_the_servers_of_another_datacenter_are_its_service_consul(catalog: Handm
     there.server_list = (server("beta", "10.2.0.5"), server("gamma", "10.2.0.6"))
     there.add_node(node("beta", "10.2.0.5", tagged={"wan": "192.0.2.5"}))
     asker = Asker(catalog)
-    assert texts(asker.ask("consul.service.dc2.coord").answer) == [
+    assert strings(asker.ask("consul.service.dc2.coord").answer) == [
         "consul.service.dc2.coord. 0 IN A 10.2.0.6",
         "consul.service.dc2.coord. 0 IN A 192.0.2.5",
     ]
-    assert "consul.service.dc2.coord. 0 IN SRV 1 1 8310 gamma.node.dc2.coord." in texts(
+    assert "consul.service.dc2.coord. 0 IN SRV 1 1 8310 gamma.node.dc2.coord." in strings(
         asker.ask("consul.service.dc2.coord", "SRV").answer
     )
-    assert texts(asker.ask("gamma.node.dc2.coord").answer) == ["gamma.node.dc2.coord. 0 IN A 10.2.0.6"]
-    assert texts(asker.ask("consul.service.coord").answer) == ["consul.service.coord. 0 IN A 10.0.0.5"]
+    assert strings(asker.ask("gamma.node.dc2.coord").answer) == ["gamma.node.dc2.coord. 0 IN A 10.2.0.6"]
+    assert strings(asker.ask("consul.service.coord").answer) == ["consul.service.coord. 0 IN A 10.0.0.5"]
     assert asker.ask("consul.service.dc3.coord").rcode() == dns.rcode.SERVFAIL
 
 
 def test_a_token_that_may_not_read_the_service_consul_sees_no_servers(catalog: HandmadeCatalog) -> None:
     catalog.joined["dc2"].server_list = (server("gamma", "10.2.0.6"),)
-    catalog.unknown.add(DistantQuery("dc2", ServiceHealth("consul")))
+    catalog.unknown.add(RemoteQuery("dc2", ServiceHealth("consul")))
     for name in ("consul.service.dc2.coord", "gamma.node.dc2.coord"):
         packet = dns.message.make_query(name, "A").to_wire()
         reply = Asker(catalog).resolver.reply(packet, Transport.LOOPBACK, "127.0.0.1")
-        assert reply.missing == {DistantQuery("dc2", ServiceHealth("consul"))}
+        assert reply.missing == {RemoteQuery("dc2", ServiceHealth("consul"))}
 
 
 def test_what_is_not_there_does_not_exist_and_what_is_cut_off_may(catalog: HandmadeCatalog) -> None:
@@ -124,9 +124,9 @@ def test_a_service_names_where_it_is_found_while_it_is_down(
     catalog.remove("web")
     catalog.add(node("h1", "10.0.0.1"), service(), "critical", failover=failover)
     found = Asker(catalog).ask("web.service.coord")
-    assert texts(found.answer) == ([f"web.service.coord. 0 IN A {answer}"] if answer else [])
+    assert strings(found.answer) == ([f"web.service.coord. 0 IN A {answer}"] if answer else [])
     catalog.add(node("h2", "10.0.0.2"), service(), "passing", failover=failover)
-    assert texts(Asker(catalog).ask("web.service.coord").answer) == ["web.service.coord. 0 IN A 10.0.0.2"]
+    assert strings(Asker(catalog).ask("web.service.coord").answer) == ["web.service.coord. 0 IN A 10.0.0.2"]
 
 
 @pytest.mark.parametrize(
@@ -143,12 +143,12 @@ def test_a_prepared_query_goes_to_other_datacenters(
 ) -> None:
     catalog.prepared["best"] = query
     found = Asker(catalog).ask("best.query.coord")
-    assert texts(found.answer) == ([f"best.query.coord. 0 IN A {answer}"] if answer else [])
+    assert strings(found.answer) == ([f"best.query.coord. 0 IN A {answer}"] if answer else [])
 
 
 def test_an_address_may_be_a_name_of_another_datacenter(catalog: HandmadeCatalog) -> None:
     catalog.add(node("h1", "10.0.0.1"), ServiceDefinition("db", "db", address="standby.service.dc2.coord"), "passing")
-    assert texts(Asker(catalog).ask("db.service.coord").answer) == [
+    assert strings(Asker(catalog).ask("db.service.coord").answer) == [
         "db.service.coord. 0 IN CNAME standby.service.dc2.coord.",
         "standby.service.dc2.coord. 0 IN A 10.2.0.1",
     ]

@@ -9,7 +9,7 @@ from coordd.messages.command import ServiceDefinition
 from coordd_agent.dns.packets import Transport
 from coordd_agent.dns.resolver import Resolver, Waiting
 from coordd_agent.settings import DnsSettings
-from tests.unit.agent.dns.asking import texts
+from tests.unit.agent.dns.asking import strings
 from tests.unit.agent.dns.catalog import HandmadeCatalog, node
 from tests.unit.agent.dns.test_recursors import answer, name_server
 
@@ -28,5 +28,5 @@ async def test_address_comes_from_the_second_recursor(instances: int, max_wait_m
         waiting = resolver.reply(packet, Transport.LOOPBACK, "127.0.0.1")
         assert isinstance(waiting, Waiting)
         reply = dns.message.from_wire(await resolver.complete(waiting))
-    assert [record.split()[3] for record in texts(reply.answer)] == ["CNAME", "A"]
+    assert [record.split()[3] for record in strings(reply.answer)] == ["CNAME", "A"]
     assert len(silent.asked) == 1

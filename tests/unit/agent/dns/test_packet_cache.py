@@ -124,7 +124,7 @@ def test_entries_and_bytes_are_bounded_under_random_use() -> None:
 
 
 def test_what_names_are_asked_for_does_not_grow_without_bound() -> None:
-    asker = Asker(HandmadeCatalog(), DnsSettings(packed_entries=20))
+    asker = Asker(HandmadeCatalog(), DnsSettings(packet_cache_entries=20))
     kept = asker.resolver.packed[Transport.LOOPBACK]
     asker.ask("x.service.coord")
     for number in range(200):

@@ -12,7 +12,7 @@ from coordd.messages.command import ServiceDefinition
 from coordd.messages.prepared_query import PreparedQuery
 from coordd_agent.dns.packets import Transport
 from coordd_agent.settings import DnsSettings
-from tests.unit.agent.dns.asking import Asker, texts
+from tests.unit.agent.dns.asking import Asker, strings
 from tests.unit.agent.dns.catalog import HandmadeCatalog, node
 
 
@@ -48,7 +48,7 @@ def test_aliases_come_with_an_address_however_many_they_are() -> None:
     catalog = large(30)
     for name, other in (("one", "two"), ("two", "three"), ("three", "big")):
         catalog.add(node(name, f"{other}.service.coord"), ServiceDefinition(name, name), "passing")
-    records = texts(Asker(catalog).ask("one.service.coord").answer)
+    records = strings(Asker(catalog).ask("one.service.coord").answer)
     assert [line.split()[3] for line in records] == ["A", "CNAME", "CNAME", "CNAME"]
 
 
@@ -178,7 +178,9 @@ def test_metadata_as_text() -> None:
     catalog = HandmadeCatalog()
     meta = {"rfc1035-00": "v=spf1 -all", "a=b`c": "x`y=z", " k ": "1", "long": "w" * 600}
     catalog.add_node(node("h1", "10.0.0.1", meta))
-    lines = [line.partition(" TXT ")[2] for line in texts(Asker(catalog).ask("h1.node.coord", "TXT", tcp=True).answer)]
+    lines = [
+        line.partition(" TXT ")[2] for line in strings(Asker(catalog).ask("h1.node.coord", "TXT", tcp=True).answer)
+    ]
     assert '"v=spf1 -all"' in lines
     assert '"a`=b``c=x``y=z"' in lines
     assert '"` k` =1"' in lines

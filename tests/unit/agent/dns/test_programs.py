@@ -21,7 +21,7 @@ from coordd_agent.settings import DnsSettings
 from tests.support.mounts import OWN_MOUNTS
 from tests.support.ports import own_ports
 from tests.support.runner.needs import RESOLVED
-from tests.unit.agent.dns.asking import texts
+from tests.unit.agent.dns.asking import strings
 from tests.unit.agent.dns.catalog import HandmadeCatalog, node, server
 from tests.unit.agent.dns.test_server import HOST, serving
 
@@ -74,7 +74,7 @@ async def check_names(port: int, host: str = HOST) -> None:
     async def ask_here(name: str, qtype: str) -> dns.message.Message:
         return await ask(port, name, qtype, host)
 
-    addresses = texts((await ask_here("web.service.coord", "A")).answer)
+    addresses = strings((await ask_here("web.service.coord", "A")).answer)
     assert [line.split()[-1] for line in addresses] == ["10.0.0.1", "10.0.0.2"]
     assert (await ask_here("v1.2.web.service.dc1.coord", "A")).answer
     assert (await ask_here("nobody.service.coord", "A")).rcode() == dns.rcode.NXDOMAIN
@@ -103,7 +103,7 @@ async def test_dnsmasq() -> None:
         async with running("dnsmasq", *own, *listen, *options):
             await check_names(port)
             reverse = await ask(port, "1.0.0.10.in-addr.arpa", "PTR")
-            assert texts(reverse.answer)[0].endswith("PTR h1.node.dc1.coord.")
+            assert strings(reverse.answer)[0].endswith("PTR h1.node.dc1.coord.")
 
 
 @pytest.mark.needs("unbound")

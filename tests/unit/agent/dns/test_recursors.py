@@ -20,7 +20,7 @@ from coordd_agent.dns.recursors import Recursors
 from coordd_agent.dns.resolver import Resolver, Waiting
 from coordd_agent.dns.views import HostLookup
 from coordd_agent.settings import DnsSettings
-from tests.unit.agent.dns.asking import texts
+from tests.unit.agent.dns.asking import strings
 from tests.unit.agent.dns.catalog import HandmadeCatalog, node
 from tests.unit.agent.dns.test_server import HOST, question, serving, udp
 
@@ -86,7 +86,7 @@ async def test_a_question_leaves_with_its_own_id_and_port_in_the_same_case() -> 
         asked = [question(f"WwW{number}.Example.com") for number in range(20)]
         for one in asked:
             reply = await udp(port, one)
-            assert texts(reply.answer) == [f"{one.question[0].name} 300 IN A 192.0.2.1"]
+            assert strings(reply.answer) == [f"{one.question[0].name} 300 IN A 192.0.2.1"]
             assert reply.id == one.id
         assert [query.question for query, _ in server.asked] == [one.question for one in asked]
         assert sum(query.id != one.id for (query, _), one in zip(server.asked, asked, strict=True)) > 15
@@ -189,7 +189,7 @@ async def test_a_services_host_name_is_looked_up_once_in_its_ttl() -> None:
     async with passing_on(lambda query: [answer(query)], catalog=catalog) as (port, [server]):
         for _ in range(3):
             reply = await udp(port, question("db.service.coord"))
-            assert texts(reply.answer) == [
+            assert strings(reply.answer) == [
                 "db.example.com. 300 IN A 192.0.2.1",
                 "db.service.coord. 0 IN CNAME db.example.com.",
             ]

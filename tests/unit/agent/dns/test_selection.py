@@ -25,7 +25,7 @@ from coordd_agent.dns.recursors import Recursors
 from coordd_agent.dns.selection import select
 from coordd_agent.dns.views import Views
 from coordd_agent.settings import DnsSettings
-from tests.unit.agent.dns.asking import Asker, texts
+from tests.unit.agent.dns.asking import Asker, strings
 from tests.unit.agent.dns.catalog import HandmadeCatalog, node
 from tests.unit.agent.dns.test_packets import large
 from tests.unit.state.world import World
@@ -43,7 +43,7 @@ def web(*instances: tuple[str, CheckStatus], zones: str = "") -> HandmadeCatalog
 
 def hosts(asker: Asker, name: str = "web.service.coord") -> str:
     """The last digits of the addresses that are answered, in order of number."""
-    return "".join(line[-1] for line in texts(asker.ask(name).answer))
+    return "".join(line[-1] for line in strings(asker.ask(name).answer))
 
 
 def test_several_tags() -> None:
@@ -123,14 +123,14 @@ def test_another_host_is_near_itself(transport: Transport) -> None:
 def test_a_floor_for_what_checks_remove(statuses: str, floor: int, answered: str) -> None:
     words: dict[str, CheckStatus] = {"p": "passing", "c": "critical"}
     catalog = web(*[("", words[letter]) for letter in statuses])
-    assert hosts(Asker(catalog, DnsSettings(least_answered_percent=floor, udp_answer_limit=8))) == answered
+    assert hosts(Asker(catalog, DnsSettings(min_answered_percent=floor, udp_answer_limit=8))) == answered
 
 
 def test_maintenance_is_not_overruled() -> None:
     catalog = web(("", "critical"), ("", "critical"))
     service = ServiceDefinition("web3", "web", port=80)
     catalog.add(node("h3", "10.0.0.3"), service, "critical", check_id="_service_maintenance:web3")
-    assert hosts(Asker(catalog, DnsSettings(least_answered_percent=50))) == "12"
+    assert hosts(Asker(catalog, DnsSettings(min_answered_percent=50))) == "12"
 
 
 def test_each_verdict_has_its_reason() -> None:

@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator, Coroutine
 from contextlib import aclosing
 from typing import Any, cast
 
-from coordd.client import Ask
+from coordd.client import ClientRequest
 from coordd.errors import CoorddError
 from coordd.messages import levels
 from coordd.messages.client import (
@@ -50,7 +50,7 @@ class _State(StateCluster):
         world.done(RaiseFeatureLevel(world.term, level))
         world.done(SetHistory(first_use=True))
 
-    async def ask(self, ask: Ask[Any]) -> Any:
+    async def ask(self, ask: ClientRequest[Any]) -> Any:
         result = await super().ask(ask)
         if isinstance(ask.body, Write) and self.lost_write is not None:
             self.lost_write -= 1
@@ -63,7 +63,7 @@ class _State(StateCluster):
         if isinstance(body, ServersRequest):
             return Servers(self.name, "dc1", (self.server,), 1, ServerState(1, self.world.index, 4096, disk_full=False))
         if isinstance(body, InfoRequest):
-            self.demand(token, body)
+            self.require(token, body)
             return Info({"state_digest": "0"})
         return await super()._reply(body, token)
 

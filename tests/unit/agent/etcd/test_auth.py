@@ -16,7 +16,7 @@ from tests.unit.agent.etcd.served import Etcd
 from tests.unit.state.backups.exported import export_of
 from tests.unit.state.backups.test_restore import restore
 
-MOST_STEPS = 12
+MAX_STEPS = 12
 
 
 async def ends_before(etcd: Etcd, step: int, name: str, token: str = "", /, **fields: Any) -> bool:
@@ -32,7 +32,7 @@ async def ends_before(etcd: Etcd, step: int, name: str, token: str = "", /, **fi
 
 
 async def test_whenever_the_caller_goes_away_root_can_log_in_once_access_control_is_on() -> None:
-    for step in range(MOST_STEPS):
+    for step in range(MAX_STEPS):
         etcd = Etcd()
         await etcd.root()
         interrupted = await ends_before(etcd, step, "AuthEnable")
@@ -107,7 +107,7 @@ async def test_passwords_go_along_into_another_cluster() -> None:
 async def test_nobody_waits_for_a_change_whose_caller_went_away(etcd: Etcd) -> None:
     await etcd.call("RoleAdd", name="web")
     await etcd.call("UserAdd", name="ann")
-    for step in range(MOST_STEPS):
+    for step in range(MAX_STEPS):
         if not await ends_before(etcd, step, "UserGrantRole", user="ann", role="web"):
             break
         async with asyncio.timeout(30):

@@ -34,7 +34,7 @@ async def test_requests_wait_until_the_cluster_was_asked_for_a_history() -> None
 
     cluster = Backend(cast(Any, None), cast(Any, NoAuthorizers()))
     cluster.prepared.clear()
-    request = asyncio.ensure_future(Caller(cluster, "").demand_admission())
+    request = asyncio.ensure_future(Caller(cluster, "").require_admission())
     done, _ = await asyncio.wait([request], timeout=0.05)
     assert not done
     cluster.prepared.set()

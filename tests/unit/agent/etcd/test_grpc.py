@@ -240,7 +240,7 @@ async def test_a_body_that_is_too_large_for_the_gateway_is_refused(client: Clien
 
 async def test_a_streamed_answer_without_room_is_broken_off(client: Client) -> None:
     client.reads = False
-    client.cluster.memory.most = 100_000
+    client.cluster.memory.maximum = 100_000
 
     async def parts() -> AsyncIterator[bytes]:
         for _ in range(3):
@@ -363,7 +363,7 @@ async def test_a_method_ends_with_a_request_that_can_not_be_read(client: Client)
 
 
 async def test_what_has_come_of_requests_is_bounded_over_all_connections(client: Client) -> None:
-    client.cluster.memory.most = 160_000
+    client.cluster.memory.maximum = 160_000
     begun = b"\0" + (60_000).to_bytes(4, "big") + bytes(50_000)
     numbers = [client.begin("echo") for _ in range(3)]
     for number, size in zip(numbers, (len(begun), len(begun), 16_000), strict=True):
@@ -382,7 +382,7 @@ async def test_replies_that_nobody_reads_are_bounded_too(client: Client) -> None
     client.call("echo", wire.PutRequest(value=bytes(400_000)))
     await client.wait(lambda: len(client.cluster.memory) > 700_000)
     refused = client.call("echo", wire.PutRequest(value=bytes(300_000)))
-    client.cluster.memory.most = 1_000_000
+    client.cluster.memory.maximum = 1_000_000
     await client.wait(lambda: client.status(refused))
     assert client.status(refused)["grpc-status"] == "8"
     late(client, WRITE_S + 1)

@@ -4,7 +4,7 @@ import random
 
 import hpack
 
-from coordd_agent.etcd.connection.headers import MOST_KNOWN, Headers
+from coordd_agent.etcd.connection.headers import MAX_KNOWN, Headers
 
 
 def test_a_block_is_read_as_if_nothing_were_remembered() -> None:
@@ -21,7 +21,7 @@ def test_a_block_is_read_as_if_nothing_were_remembered() -> None:
         block = encoder.encode(fields)
         repeated += block in ours._known
         assert ours.read(block) == dict(plain.decode(block)) == dict(fields)
-        assert len(ours._known) <= MOST_KNOWN
+        assert len(ours._known) <= MAX_KNOWN
     assert repeated > 1_000
 
 

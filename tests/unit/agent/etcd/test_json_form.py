@@ -8,8 +8,8 @@ import pytest
 
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.connection.json_form import (
-    MOST_ITEMS,
-    MOST_MESSAGES,
+    MAX_ITEMS,
+    MAX_MESSAGES,
     JsonFormError,
     read_all,
     read_one,
@@ -84,14 +84,14 @@ def test_what_would_take_long_to_be_read_is_refused() -> None:
     for _ in range(90):
         nested = {"success": [{"request_txn": nested}]}
     for document, reason in (
-        ({"success": [{}] * (MOST_ITEMS + 1)}, "more than 4096 items"),
+        ({"success": [{}] * (MAX_ITEMS + 1)}, "more than 4096 items"),
         ({"compare": [{}] * 3000, "failure": [{}] * 3000}, "more than 4096 items"),
         (nested, "inside more than 100 messages"),
     ):
         with pytest.raises(JsonFormError, match=reason):
             read("TxnRequest", document)
     with pytest.raises(JsonFormError, match="more than 32768 messages"):
-        next(read_all("WatchRequest", b"{}" * (MOST_MESSAGES + 1)))
+        next(read_all("WatchRequest", b"{}" * (MAX_MESSAGES + 1)))
 
 
 def test_a_large_answer_is_the_same_in_turns() -> None:

@@ -11,7 +11,7 @@ PARTS = st.sampled_from(
     [b"\0", b"a", b"/", b"\x7f", b"\x80", b"\xc2\xbf", "é".encode(), "\U0010fe41".encode(), b"\xff"]
 )
 KEYS = st.lists(PARTS, min_size=1, max_size=6).map(b"".join)
-TEXTS = st.text(st.characters(exclude_categories=["Cs"], exclude_characters="\0"), min_size=1, max_size=5).filter(
+STRINGS = st.text(st.characters(exclude_categories=["Cs"], exclude_characters="\0"), min_size=1, max_size=5).filter(
     lambda text: bytes_of(text) == text.encode()
 )
 
@@ -28,7 +28,7 @@ def test_every_key_comes_back_as_it_was(key: bytes) -> None:
     assert "\0" not in key_of(key)
 
 
-@given(TEXTS, TEXTS)
+@given(STRINGS, STRINGS)
 def test_a_prefix_holds_the_keys_that_begin_so(prefix: str, key: str) -> None:
     first, end = range_of(prefix.encode(), prefix_end(prefix.encode()))
     assert end is not None

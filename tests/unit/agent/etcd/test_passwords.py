@@ -10,7 +10,7 @@ from coordd.errors import BusyError
 from coordd_agent.etcd import passwords
 from coordd_agent.etcd.passwords import Passwords, policy_of, role_of
 
-MOST_OF_HOST, MOST_OF_USER = 192, 16
+MAX_OF_HOST, MAX_OF_USER = 192, 16
 
 
 @pytest.fixture
@@ -28,7 +28,7 @@ def order(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 async def test_who_guesses_one_password_does_not_keep_others_from_logging_in(order: list[str]) -> None:
     known = Passwords()
-    guesses = [asyncio.ensure_future(known.secret("s", "root", str(one))) for one in range(3 * MOST_OF_USER)]
+    guesses = [asyncio.ensure_future(known.secret("s", "root", str(one))) for one in range(3 * MAX_OF_USER)]
     await asyncio.sleep(0)
     assert await known.secret("s", "ann", "hers") == "hers"
     assert order.index("ann") <= 2
@@ -36,18 +36,18 @@ async def test_who_guesses_one_password_does_not_keep_others_from_logging_in(ord
     known.prove("s", "root", "right", "secret")
     assert await known.secret("s", "root", "right") == "secret"
     ends = await asyncio.gather(*guesses, return_exceptions=True)
-    assert sum(isinstance(one, BusyError) for one in ends) == 2 * MOST_OF_USER - 1
+    assert sum(isinstance(one, BusyError) for one in ends) == 2 * MAX_OF_USER - 1
     assert await known.secret("s", "root", "more") == "more"
 
 
 async def test_who_guesses_many_names_keeps_no_other_host_from_logging_in(order: list[str]) -> None:
     known = Passwords()
-    guesses = [asyncio.ensure_future(known.secret("s", f"u{one}", "x", "10.0.0.6")) for one in range(2 * MOST_OF_HOST)]
+    guesses = [asyncio.ensure_future(known.secret("s", f"u{one}", "x", "10.0.0.6")) for one in range(2 * MAX_OF_HOST)]
     await asyncio.sleep(0)
     assert await known.secret("s", "ann", "hers", "10.0.0.7") == "hers"
     assert order.index("ann") <= 2
     ends = await asyncio.gather(*guesses, return_exceptions=True)
-    assert sum(isinstance(one, BusyError) for one in ends) == MOST_OF_HOST - 1
+    assert sum(isinstance(one, BusyError) for one in ends) == MAX_OF_HOST - 1
     assert not known._waiting
 
 

@@ -284,7 +284,7 @@ async def test_progress_does_not_wait_for_an_idle_watch_with_a_long_history(etcd
 
 async def test_watch_above_the_limit_is_refused_and_counted(etcd: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:
     recorded: list[str] = []
-    monkeypatch.setattr(watch, "MOST_WATCHES", 1)
+    monkeypatch.setattr(watch, "MAX_WATCHES", 1)
     monkeypatch.setattr(watch, "record_refusal", lambda limit, reason: recorded.append(limit))
     async with open_stream(etcd) as stream:
         await stream.create(b"key")
@@ -299,6 +299,6 @@ async def test_stream_without_memory_for_a_response_ends_with_a_retryable_code()
     client.send(number, framed(wire.PutRequest(lease=1)), end=False)
     await client.wait(lambda: client.data(number))
     client.send(number, framed(wire.PutRequest(lease=1, value=bytes(100_000))), end=False)
-    client.cluster.memory.most = 100_000
+    client.cluster.memory.maximum = 100_000
     await client.wait(lambda: client.status(number))
     assert client.status(number)["grpc-status"] == "14"

@@ -9,7 +9,7 @@ from collections.abc import AsyncGenerator, AsyncIterator
 import pytest
 
 from coordd.errors import InUseError
-from coordd_agent.future import Later
+from coordd_agent.future import Future
 from coordd_agent.httpserver import protocol as connection_module
 from coordd_agent.httpserver import server as server_module
 from coordd_agent.httpserver.reply import Promised, Reply, plain
@@ -28,7 +28,7 @@ class Echo:
         self.seen: list[Incoming] = []
         self.waiting = self.cancelled = 0
         self.go = asyncio.Event()
-        self.later = Later[Reply]()
+        self.later = Future[Reply]()
 
     def answer(self, incoming: Incoming) -> Promised:
         self.seen.append(incoming)
@@ -474,7 +474,7 @@ async def test_an_address_in_use_is_named() -> None:
 
 
 async def test_bodies_have_a_limit_together_and_give_their_room_back(server: HttpServer, echo: Echo) -> None:
-    server.memory.most = 2 * LIMIT
+    server.memory.maximum = 2 * LIMIT
     first, second = await connect(server), await connect(server)
     first[1].write(request("/slow", "PUT", body=b"x" * LIMIT))
     await eventually(lambda: echo.waiting == 1)
@@ -494,7 +494,7 @@ async def test_bodies_have_a_limit_together_and_give_their_room_back(server: Htt
 async def test_large_replies_count_until_they_are_read(monkeypatch: pytest.MonkeyPatch) -> None:
     size = 20_000_000
     async with serving() as (server, echo):
-        server.memory.most = 3 * size
+        server.memory.maximum = 3 * size
         monkeypatch.setattr(echo, "answer", lambda incoming: Reply(200, bytes(size)))
         slow = [await connect(server) for _ in range(3)]
         for _, writer in slow[:2]:

@@ -22,12 +22,12 @@ from tests.unit.agent.consul.served import Served
 from tests.unit.agent.fakes import eventually
 
 
-def made(folder: Path, authority: Written, name: str, *, client: bool = False) -> Written:
-    return create_certificate(authority, folder, name, 1, [] if client else ["localhost"], [], client=client)
+def made(directory: Path, authority: Written, name: str, *, client: bool = False) -> Written:
+    return create_certificate(authority, directory, name, 1, [] if client else ["localhost"], [], client=client)
 
 
-def made_with_rsa(folder: Path) -> Written:
-    written = Written(folder / "rsa.pem", folder / "rsa-key.pem")
+def made_with_rsa(directory: Path) -> Written:
+    written = Written(directory / "rsa.pem", directory / "rsa-key.pem")
     sign_itself(written.certificate, written.key, "rsa", "localhost", with_rsa=True)
     return written
 
@@ -239,7 +239,7 @@ async def test_the_log_is_reminded(
 async def test_the_page_tells_of_it(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     assert (await served.get("/ui/notices.json")).json == []
     for left_ms, notice in ((40 * 86_400_000, []), (0, ["a certificate of this agent's HTTPS has expired"])):
-        monkeypatch.setattr(served.agent, "figures", lambda left_ms=left_ms: {"certificate_expires_ms": left_ms})
+        monkeypatch.setattr(served.agent, "metrics", lambda left_ms=left_ms: {"certificate_expires_ms": left_ms})
         assert (await served.get("/ui/notices.json")).json == notice
 
 

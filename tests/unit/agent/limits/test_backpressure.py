@@ -106,7 +106,7 @@ async def test_ranges_wait_while_the_client_does_not_take_their_responses(monkey
 
     monkeypatch.setattr(http2, "MAX_RANGES", 4)
     link = Link([Method("t/range", "", "RangeRequest", read)])
-    link.backend.memory.most = 1_000_000
+    link.backend.memory.maximum = 1_000_000
     link.to_server += GREETING + calls("range", 40)
     replies = await link.settle()
     link.to_server += frame(RESET, 0, 3, bytes(4)) + frame(RESET, 0, 79, bytes(4))
@@ -117,7 +117,7 @@ async def test_ranges_wait_while_the_client_does_not_take_their_responses(monkey
 
 async def test_streams_beyond_the_memory_quota_are_refused_and_counted() -> None:
     link, refusals = Link(), REFUSALS.counts["etcd_memory"]
-    link.backend.memory.most = 100_000
+    link.backend.memory.maximum = 100_000
     block = header_block("echo") + b"\0\1a\x7f\x81\x7b" + b"v" * 15_872
     link.to_server += GREETING + b"".join(frame(HEADERS, END_HEADERS, n, block) for n in range(1, 11, 2))
     assert [sent.stream for sent in await link.settle() if sent.kind == RESET] == [7, 9]
@@ -129,7 +129,7 @@ async def test_large_requests_beyond_the_memory_quota_take_turns() -> None:
     gate = Gate()
     gate.open.set()
     link, body = Link([gate.method]), framed(wire.PutRequest(value=bytes(500_000)))
-    link.backend.memory.most = 12_000_000
+    link.backend.memory.maximum = 12_000_000
     unsent = {number: memoryview(body) for number in range(1, 100, 2)}
     windows, replies = dict.fromkeys(unsent, STREAM_WINDOW), []
     link.to_server += GREETING + b"".join(frame(HEADERS, END_HEADERS, n, header_block("gate")) for n in unsent)

@@ -49,7 +49,7 @@ async def test_refused_connection_is_recorded_once_with_its_setting(
 
 async def test_pipelined_requests_count_against_the_memory_quota() -> None:
     async with serving() as (server, echo):
-        server.memory.most = 20_000
+        server.memory.maximum = 20_000
         reader, writer = await connect(server)
         writer.write(request("/slow", close=False) + 100 * request("/a", close=False) + request("/a"))
         await eventually(lambda: len(server.memory) > 10_000)
@@ -61,7 +61,7 @@ async def test_pipelined_requests_count_against_the_memory_quota() -> None:
 
 
 def test_unauthenticated_bodies_leave_memory_for_valid_tokens() -> None:
-    memory = BodyMemory(most=1600, accepted={"valid"})
+    memory = BodyMemory(maximum=1600, accepted={"valid"})
 
     def fits(token: str, address: str, size: int) -> bool:
         return memory.hold(Incoming("PUT", b"/", b"", {"x-consul-token": token}, address=address), size) is None
@@ -99,7 +99,7 @@ def test_agent_survives_more_connections_than_file_descriptors(tmp_path: Path, a
             client = stack.enter_context(socket.create_connection((HOST, port), timeout=60))
             with contextlib.suppress(OSError):
                 client.sendall(b"PUT /v1/kv/a HTTP/1.1\r\nContent-Length: 9\r\n\r\n")
-        wait_for(lambda: agent.figures().get("limit_refusals.file_descriptors", 0) >= 150)
+        wait_for(lambda: agent.metrics().get("limit_refusals.file_descriptors", 0) >= 150)
         check = CheckSpec(id="tcp", tcp=f"{HOST}:{target.getsockname()[1]}", interval_ms=1000)
         agent.ask(RegisterService(ServiceDefinition("web", "web"), (check,)))
         wait_for(lambda: agent.checks()["tcp"] == "passing")

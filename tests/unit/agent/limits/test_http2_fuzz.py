@@ -208,7 +208,7 @@ async def test_mutated_sessions_end_cleanly_or_go_on(seed: int, monkeypatch: pyt
     for _ in range(10):
         link, sent, received, next_stream = Link(), b"", [], 1
         monkeypatch.setattr(link.backend.health, "answers", has_leader)
-        link.backend.memory.most = random.choice((30_000, 100_000, 1 << 28))
+        link.backend.memory.maximum = random.choice((30_000, 100_000, 1 << 28))
         link.to_server += GREETING
         error_rate = random.choice((0.0, 0.03, 0.2))
         for _ in range(40):
@@ -262,7 +262,7 @@ FLOODS = {
 @pytest.mark.parametrize("name", FLOODS)
 async def test_flood_from_a_client_that_does_not_read_stays_bounded(name: str) -> None:
     link = Link()
-    link.backend.memory.most = 1 << 20
+    link.backend.memory.maximum = 1 << 20
     link.gateway.answer = lambda incoming: asyncio.sleep(0, Reply(200))  # type: ignore[method-assign]
     link.to_server += GREETING + frame(HEADERS, END_HEADERS, 1, COUNT + b"\x40\1a\x7f\x81\x0e" + b"v" * 1920)
     link.to_server += b"".join(FLOODS[name](stream) for stream in range(3, 24_000, 2))

@@ -203,8 +203,8 @@ async def test_blocking_reads_keep_no_values() -> None:
 
 
 def test_remote_quotas_fit_the_share_at_the_server() -> None:
-    assert OF_CONNECTION.part * gateway.MOST_WAITING > subscriptions_module.MAX_REMOTE
-    assert OF_CONNECTION.part * gateway.MOST_REQUESTS >= dispatch.MAX_REMOTE_REQUESTS
+    assert OF_CONNECTION.part * gateway.MAX_WAITING > subscriptions_module.MAX_REMOTE
+    assert OF_CONNECTION.part * gateway.MAX_REQUESTS >= dispatch.MAX_REMOTE_REQUESTS
 
 
 async def test_one_token_gets_three_quarters_of_the_remote_waits(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -9,7 +9,7 @@ from typing import Any, cast
 
 import pytest
 
-from coordd.client import Ask
+from coordd.client import ClientRequest
 from coordd.errors import BusyError, DeniedError, NoLeaderError
 from coordd.messages.client import Read
 from coordd.messages.command import AclBootstrap
@@ -35,7 +35,7 @@ class PausableCluster(StateCluster):
     def enable_acl(self) -> None:
         self.world.done(AclBootstrap("management", hashlib.sha256(b"root").digest()))
 
-    async def ask(self, ask: Ask[Any]) -> Any:
+    async def ask(self, ask: ClientRequest[Any]) -> Any:
         self.received.append(ask.token)
         await self.running.wait()
         return await super().ask(ask)
@@ -159,7 +159,7 @@ async def test_deleted_token_is_refused_while_the_leader_hangs(monkeypatch: pyte
     await authorizers.of("root")
     leader_asked, leader_timed_out = asyncio.Event(), asyncio.Event()
 
-    async def ask(ask: Ask[Any]) -> Any:
+    async def ask(ask: ClientRequest[Any]) -> Any:
         if isinstance(ask.body, Read) and ask.body.consistency == "stale":
             raise DeniedError("ACL token not found")
         leader_asked.set()

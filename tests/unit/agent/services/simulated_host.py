@@ -18,10 +18,10 @@ from coordd.messages.client import ReadResult
 from coordd.messages.command import AgentRun, CheckStatus, Command, Done, RaiseFeatureLevel, Register
 from coordd.messages.query import Catalog, CatalogEntry, NodeCatalog, Query
 from coordd.messages.versioned_fields import without_dispensable
-from coordd_agent.catalog.anti_entropy import Syncer
+from coordd_agent.catalog.anti_entropy import AntiEntropy
 from coordd_agent.catalog.diff import LocalNode
 from coordd_agent.checks.schedule import Outcome
-from coordd_agent.services.persistence import Keeper
+from coordd_agent.services.persistence import Persistence
 from coordd_agent.services.registrar import Change, CriticalServices, Registrar
 from coordd_agent.services.registrations import FileContent
 from coordd_agent.services.registry import Registry
@@ -151,11 +151,11 @@ class Host:
         self.runner.renew(check_id)
 
     def start(self) -> None:
-        cluster, keeper = cast(Any, self.cluster), Keeper(Path("data"))
+        cluster, keeper = cast(Any, self.cluster), Persistence(Path("data"))
         self.registry = Registry(self._registry_changed, keeper.save_results_soon)
         run = keeper.new_run()
         keeper.begin_run(run)
-        self.syncer = Syncer(NODE, self.registry, cluster, SyncSettings(), AgentRun(run.id, run.before))
+        self.syncer = AntiEntropy(NODE, self.registry, cluster, SyncSettings(), AgentRun(run.id, run.before))
         self.runner = CheckRunner(self.registry, CheckSettings(), self._start_task, cluster, NODE.name)
         if results := keeper.results:
             self.registry.restore_results(results, self._wall_time())

@@ -182,12 +182,12 @@ def test_a_text_behind_the_document_and_a_fraction_of_a_nanosecond_are_ignored()
 
 
 def test_what_is_no_unicode_is_replaced():
-    class Texts(msgspec.Struct, rename="pascal"):
+    class Strings(msgspec.Struct, rename="pascal"):
         name: str = ""
         meta: dict[str, list[str]] = {}
 
     body = b'{"Name": "\\ud83d\\ude00 \\ud800 \xff", "Meta": {"\\udc00": ["\\udfff"]}}'
-    assert decode(body, Texts) == Texts("\U0001f600 \ufffd \ufffd", {"\ufffd": ["\ufffd"]})
+    assert decode(body, Strings) == Strings("\U0001f600 \ufffd \ufffd", {"\ufffd": ["\ufffd"]})
 
 
 @pytest.mark.parametrize("number", ["9223372036854775808", "-9223372036854775809", "1e300"])

@@ -19,7 +19,7 @@ from coordd.messages.command import ServiceDefinition
 from coordd_agent.services import container_engine, containers
 from coordd_agent.services.container_engine import ContainerEngine
 from coordd_agent.services.containers import describe_all, read_containers, services_of
-from coordd_agent.services.persistence import Keeper
+from coordd_agent.services.persistence import Persistence
 from coordd_agent.services.registrar import Registrar
 from coordd_agent.services.registrations import ServiceWithChecks, register
 from coordd_agent.services.registry import Registry
@@ -323,7 +323,7 @@ class Agent:
 
     def __init__(self, data: Path, files: Files | None = None) -> None:
         self.registry = Registry()
-        self.keeper = Keeper(data)
+        self.keeper = Persistence(data)
         self.registrar = Registrar(self.registry, self.keeper, None, files or Files([], {}))
 
     @property
@@ -332,25 +332,25 @@ class Agent:
 
     @contextlib.asynccontextmanager
     async def following(self, socket: Path | str) -> AsyncIterator[None]:
-        async with running(self.registrar.run(), ContainerEngine(str(socket), self.registrar, _demand).run()):
+        async with running(self.registrar.run(), ContainerEngine(str(socket), self.registrar, _require).run()):
             yield
         self.keeper.close()
 
 
-def _demand(checks: Iterable[CheckSpec]) -> None:
+def _require(checks: Iterable[CheckSpec]) -> None:
     if any(check.disk for check in checks):
         raise DeniedError("a check with disk tells what is on this host")
 
 
 @pytest.fixture
 def engine() -> Iterator[Engine]:
-    with tempfile.TemporaryDirectory() as folder:  # the path of a socket must be short
-        yield Engine(Path(folder) / "engine.sock")
+    with tempfile.TemporaryDirectory() as directory:  # the path of a socket must be short
+        yield Engine(Path(directory) / "engine.sock")
 
 
 @pytest.fixture(autouse=True)
 def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(container_engine, "_LEAST_PAUSE_S", 0.01)
+    monkeypatch.setattr(container_engine, "_MIN_PAUSE_S", 0.01)
 
 
 async def test_services_come_and_go_with_their_containers(engine: Engine, tmp_path: Path) -> None:

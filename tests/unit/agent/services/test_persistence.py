@@ -9,13 +9,13 @@ import pytest
 
 from coordd.errors import DiskFullError, StorageError
 from coordd_agent.services import persistence as module
-from coordd_agent.services.persistence import MOST_RUNS, Keeper
+from coordd_agent.services.persistence import MAX_RUNS, Persistence
 from coordd_agent.services.store import write_durably
 from tests.unit.agent.fakes import eventually
 
 
-def started(folder: Path) -> Keeper:
-    keeper = Keeper(folder)
+def started(directory: Path) -> Persistence:
+    keeper = Persistence(directory)
     keeper.close()  # for the next one
     return keeper
 
@@ -33,11 +33,11 @@ def test_a_run_knows_those_before_it_until_the_catalog_knows_one(tmp_path: Path)
 
 
 def test_only_the_last_runs_are_told(tmp_path: Path) -> None:
-    for _ in range(MOST_RUNS + 5):
+    for _ in range(MAX_RUNS + 5):
         keeper = started(tmp_path)
         run = keeper.new_run()
         keeper.begin_run(run)
-    assert len(run.before) == MOST_RUNS
+    assert len(run.before) == MAX_RUNS
 
 
 def test_a_node_id_is_drawn_once_and_may_have_been_edited(tmp_path: Path) -> None:

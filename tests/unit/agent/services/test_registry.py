@@ -12,8 +12,8 @@ from coordd.errors import InvalidError, NotFoundError, StorageError
 from coordd.messages.check import CheckSpec
 from coordd.messages.command import ServiceDefinition
 from coordd_agent.services import registrar as of_registrar
-from coordd_agent.services.persistence import Keeper
-from coordd_agent.services.registrar import MOST_LINES, CriticalServices, Registrar
+from coordd_agent.services.persistence import Persistence
+from coordd_agent.services.registrar import MAX_LINES, CriticalServices, Registrar
 from coordd_agent.services.registrations import (
     FileContent,
     Registrations,
@@ -143,14 +143,14 @@ def test_what_cannot_be_read_is_refused() -> None:
 
 
 def many(known: Registrations) -> Registrations:
-    for number in range(MOST_LINES + 5):
+    for number in range(MAX_LINES + 5):
         known = register(known, ServiceDefinition(f"s{number}", "s"))
     return known
 
 
 async def test_each_change_of_a_service_is_one_line(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
-    registrar = Registrar(Registry(), Keeper(tmp_path), None, Files([], {}))
+    registrar = Registrar(Registry(), Persistence(tmp_path), None, Files([], {}))
     web = partial(register, definition=ServiceDefinition("web", "web"))
     async with running(registrar.run()):
         async with asyncio.timeout(60):
@@ -159,12 +159,12 @@ async def test_each_change_of_a_service_is_one_line(tmp_path: Path, caplog: pyte
     told = [record.getMessage() for record in caplog.records]
     assert told[:3] == ["service web registered", "service web deregistered", "service s0 registered"]
     assert told[-1] == "5 more services registered or deregistered"
-    assert len(told) == 2 + MOST_LINES + 1
+    assert len(told) == 2 + MAX_LINES + 1
 
 
 async def test_a_wrong_file_is_named_at_each_reload(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     (tmp_path / "web.toml").touch()
-    registrar = Registrar(Registry(), Keeper(tmp_path / "data"), tmp_path, Files([], {}))
+    registrar = Registrar(Registry(), Persistence(tmp_path / "data"), tmp_path, Files([], {}))
     async with running(registrar.run()):
         for _ in range(2):
             await registrar.reload()
@@ -224,7 +224,7 @@ def test_a_success_begins_the_time_anew() -> None:
 
 
 async def test_the_service_is_deregistered_also_if_a_file_defines_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(of_registrar, "LEAST_S", 0.05)
+    monkeypatch.setattr(of_registrar, "MIN_S", 0.05)
     monkeypatch.setattr(of_registrar, "LOOK_S", 0.01)
     registry, services = watched(1, 0)
     check = CheckSpec(tcp="h:1", deregister_critical_service_after_ms=1)

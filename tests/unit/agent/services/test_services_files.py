@@ -10,11 +10,11 @@ from coordd_agent.services.registrations import NO_REGISTRATIONS, Registrations,
 from coordd_agent.services.services_files import read_files
 
 
-def load(folder: Path, **files: str) -> tuple[Registrations, dict[str, str]]:
+def load(directory: Path, **files: str) -> tuple[Registrations, dict[str, str]]:
     """Registered, and faults by the file's name. `web_json`: the content of `web.json`."""
     for name, text in files.items():
-        (folder / ".".join(name.rsplit("_", 1))).write_text(text)
-    read = read_files(folder)
+        (directory / ".".join(name.rsplit("_", 1))).write_text(text)
+    read = read_files(directory)
     known, refused = apply_files(NO_REGISTRATIONS, read.contents, read.faults)
     return known, {Path(file).name: fault for file, fault in {**read.faults, **refused}.items()}
 
@@ -91,9 +91,9 @@ def test_every_spelling_means_the_same(tmp_path: Path) -> None:
     for number, files in enumerate(
         ({"a_json": JSON}, {"a_hcl": HCL}, {"a_json": json.dumps(camel(json.loads(JSON)))}, {"a_hcl": JSON})
     ):
-        folder = tmp_path / str(number)
-        folder.mkdir()
-        known, faults = load(folder, **files)
+        directory = tmp_path / str(number)
+        directory.mkdir()
+        known, faults = load(directory, **files)
         assert not faults
         found.append((known.services["redis-1"].definition, {key: one.spec for key, one in known.checks.items()}))
     service, checks = found[0]
@@ -189,9 +189,9 @@ def test_what_is_given_twice_is_read_twice_or_named(tmp_path: Path) -> None:
             ("hcl", f'service {{ name = "a", check {{ ttl = "1m" }}, check {{ ttl = "2m" }} }}\nservice {b}'),
         ]
     ):
-        folder = tmp_path / str(number)
-        folder.mkdir()
-        known, faults = load(folder, **{f"x_{ending}": text})
+        directory = tmp_path / str(number)
+        directory.mkdir()
+        known, faults = load(directory, **{f"x_{ending}": text})
         assert (set(known.services), set(known.checks), faults) == ({"a", "b"}, {"service:a:1", "service:a:2"}, {})
 
 

@@ -19,15 +19,15 @@ from tests.unit.cli.small_cluster import SmallCluster, coordctl, small_cluster
 Environment = dict[str, str]
 
 
-def logged(folder: Path, cluster: str = "c1") -> int:
+def logged(directory: Path, cluster: str = "c1") -> int:
     """The last index in the cluster's newest log."""
-    logs = sorted(log for log in folder.glob("state-*.log") if cluster_in(log) == cluster)
+    logs = sorted(log for log in directory.glob("state-*.log") if cluster_in(log) == cluster)
     return max((one.index for one in read_entries(logs[-1])), default=0) if logs else 0
 
 
 @contextmanager
-def following(server: SmallCluster, environment: Environment, folder: Path) -> Iterator["subprocess.Popen[str]"]:
-    command = [sys.executable, "-m", "coordd_cli.main", *server.option, "backup", "follow", str(folder)]
+def following(server: SmallCluster, environment: Environment, directory: Path) -> Iterator["subprocess.Popen[str]"]:
+    command = [sys.executable, "-m", "coordd_cli.main", *server.option, "backup", "follow", str(directory)]
     with subprocess.Popen(command, env=environment, stderr=subprocess.PIPE, text=True) as process:
         try:
             yield process

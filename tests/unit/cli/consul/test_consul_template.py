@@ -13,8 +13,8 @@ from coordd_cli.consul import go_evaluation
 from coordd_cli.consul.go_evaluation import Evaluation
 from coordd_cli.consul.go_template import TemplateError, parse
 from coordd_cli.consul.go_values import go_time
-from coordd_cli.consul.template_functions import demand_known, functions
-from coordd_cli.watching.remote import DistantQuery
+from coordd_cli.consul.template_functions import functions, require_known
+from coordd_cli.watching.remote import RemoteQuery
 from coordd_cli.watching.templates import ConsulTemplate, Rendering
 from tests.compat.go_golden.recording import MOMENT, TEMPLATES, TIMES
 
@@ -55,19 +55,19 @@ def pair(key: str) -> q.KvPair:
     return q.KvPair(key, KEYS[key], 0, 1, 1, 0, 1)
 
 
-def lookup(query: q.Query | DistantQuery) -> Any:
+def lookup(query: q.Query | RemoteQuery) -> Any:
     match query:
-        case DistantQuery("dc2", q.ServiceHealth(service="web")):
+        case RemoteQuery("dc2", q.ServiceHealth(service="web")):
             return q.Health((instance(N2, "passing", 8080, "v1"),))
-        case DistantQuery("dc2", q.KvGet(key="app/limit")):
+        case RemoteQuery("dc2", q.KvGet(key="app/limit")):
             return q.KvPairs((q.KvPair("app/limit", b"20", 0, 1, 1, 0, 1),))
-        case DistantQuery("dc2", q.KvList(prefix="app/")):
+        case RemoteQuery("dc2", q.KvList(prefix="app/")):
             return q.KvPairs((q.KvPair("app/there", b"1", 0, 1, 1, 0, 1),))
-        case DistantQuery("dc2", q.ListServices()):
+        case RemoteQuery("dc2", q.ListServices()):
             return q.ServiceNames((("far", ()),))
-        case DistantQuery("dc2", q.ListNodes()):
+        case RemoteQuery("dc2", q.ListNodes()):
             return q.Nodes((N2,))
-        case DistantQuery("dc2", q.NodeCatalog(node="n1")):
+        case RemoteQuery("dc2", q.NodeCatalog(node="n1")):
             return q.Catalog((q.CatalogEntry(N2, (), ()),))
         case q.ServiceHealth(service="web"):
             return WEB
@@ -259,9 +259,9 @@ and call eq ge gt html index js le len lt ne not or print printf println slice u
 
 
 def test_each_function_of_consul_template_is_here_or_refused_by_name() -> None:
-    demand_known(dict.fromkeys(CONSUL_TEMPLATE.split(), 1))
+    require_known(dict.fromkeys(CONSUL_TEMPLATE.split(), 1))
     with pytest.raises(TemplateError, match="line 7: there is no function servce"):
-        demand_known({"key": 1, "servce": 7})
+        require_known({"key": 1, "servce": 7})
 
 
 def test_maintenance_is_a_state_of_its_own() -> None:
@@ -347,7 +347,7 @@ def test_random_layouts_give_the_times_that_go_gives() -> None:
     ],
 )
 def test_a_wrong_template_is_told_with_its_line(template: str, reason: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(go_evaluation, "_MOST_STEPS", 100)
+    monkeypatch.setattr(go_evaluation, "_MAX_STEPS", 100)
     with pytest.raises(Exception, match=reason) as error:
         text_of(template)
     assert isinstance(error.value, TemplateError)

@@ -22,12 +22,12 @@ from coordd_agent.services.services_files import read_files
 from coordd_agent.settings import AgentSettings
 from coordd_cli.consul import snapshot_file
 from coordd_cli.consul.addresses import Interface, find_address
-from coordd_cli.consul.config_files import read_folders
+from coordd_cli.consul.config_files import read_directories
 from coordd_cli.consul.conversion import DIFFERS, MISSING, TAKEN, Host, convert
 from coordd_cli.consul.output_files import next_steps
 from coordd_cli.consul.settings import SETTINGS, setting_for
 from coordd_cli.consul.snapshot_file import from_file
-from coordd_cli.consul.source_permissions import OldRights
+from coordd_cli.consul.source_permissions import OldPermissions
 from coordd_cli.consul.source_state import HIDDEN, Key, OldState, from_http
 from coordd_cli.consul.state_changes import KINDS, Present, changes
 from coordd_cli.consul.transfer import transfer
@@ -36,7 +36,7 @@ from tests.unit.cli.consul import consul_settings
 from tests.unit.cli.small_cluster import SmallCluster, coordctl
 
 TEAM = Path(__file__).parents[3] / "compat" / "consul_fixtures"
-FOLDERS = [str(TEAM / "consul.d"), str(TEAM / "services")]
+DIRECTORIES = [str(TEAM / "consul.d"), str(TEAM / "services")]
 KEY = "C?SDg=U^5YgHYO2yyVD=iE2WI3uY^?>fIOxeE+0x"
 Run: TypeAlias = Callable[..., dict[str, Any]]
 SERVER = f"10.0.0.1:8311@{KEY}"
@@ -70,7 +70,7 @@ def test_the_table_names_settings_that_exist_and_is_that_of_the_manual() -> None
 
 
 def test_a_teams_folder_becomes_files_that_server_and_agent_read(run: Run, tmp_path: Path) -> None:
-    report = run(*FOLDERS, "--out", str(tmp_path), "--encoding", "cp1252")
+    report = run(*DIRECTORIES, "--out", str(tmp_path), "--encoding", "cp1252")
     server, agent = load(ServerSettings, tmp_path / "server.toml"), load(AgentSettings, tmp_path / "agent.toml")
     assert (server.name, server.cluster_name, server.log_level, server.bootstrap) == ("shop-1", "fra1", "warning", True)
     assert agent.servers[0].public_key == server.servers[0].public_key
@@ -107,7 +107,7 @@ def test_programs_next_door_get_the_local_address_after_the_import() -> None:
 
 
 def test_done_twice_it_changes_nothing_and_what_people_changed_stays(run: Run, tmp_path: Path) -> None:
-    arguments = (*FOLDERS, "--out", str(tmp_path), "--encoding", "cp1252")
+    arguments = (*DIRECTORIES, "--out", str(tmp_path), "--encoding", "cp1252")
     assert {one["state"] for one in run(*arguments)["files"]} == {"written"}
     (tmp_path / "agent.toml").write_text("mine")
     again = {Path(one["file"]).name: one["state"] for one in run(*arguments)["files"]}
@@ -336,11 +336,11 @@ def test_what_consul_keeps_closed_stays_closed(settings: dict[str, Any]) -> None
 
 
 def test_a_folder_of_authorities_becomes_a_file(run: Run, tmp_path: Path) -> None:
-    folder = tmp_path / "ca"
-    folder.mkdir()
+    directory = tmp_path / "ca"
+    directory.mkdir()
     for name in ("b", "a"):
-        (folder / f"{name}.pem").write_text(f"-- {name} --\n")
-    given = {"server": True, "ca_path": str(folder), "verify_incoming": True, "ports": {"https": 8501}}
+        (directory / f"{name}.pem").write_text(f"-- {name} --\n")
+    given = {"server": True, "ca_path": str(directory), "verify_incoming": True, "ports": {"https": 8501}}
     (tmp_path / "a.json").write_text(json.dumps(given))
     run(str(tmp_path / "a.json"), "--out", str(tmp_path / "out"), "--address", "10.0.0.5")
     assert (
@@ -370,7 +370,7 @@ def test_files_are_read_in_consuls_order_and_merged_by_its_rules(tmp_path: Path)
     (tmp_path / "c.txt").write_text("not read")
     (tmp_path / "inner").mkdir()
     (tmp_path / "inner" / "d.json").write_text("{}")
-    found = read_folders([tmp_path])
+    found = read_directories([tmp_path])
     assert found.settings == {
         "node_name": "second",
         "retry_join": ["1", "2"],
@@ -387,7 +387,7 @@ def test_tokens_that_consul_was_given_by_command_are_taken_over(tmp_path: Path) 
     (tmp_path / "a.hcl").write_text(f'data_dir = "{tmp_path}"\n{acl}')
 
     def tokens() -> dict[str, str]:
-        secrets: dict[str, str] = converted(read_folders([tmp_path / "a.hcl"]).settings).secrets
+        secrets: dict[str, str] = converted(read_directories([tmp_path / "a.hcl"]).settings).secrets
         return secrets
 
     assert tokens() == {"agent.token": "old", "dns.token": "d"}
@@ -395,15 +395,15 @@ def test_tokens_that_consul_was_given_by_command_are_taken_over(tmp_path: Path) 
     assert tokens() == {"agent.token": "new", "dns.token": "d"}
     kept.write_text("[")
     assert tokens()["agent.token"] == "old"
-    assert "acl-tokens.json can't be read" in read_folders([tmp_path / "a.hcl"]).left_out[0]
+    assert "acl-tokens.json can't be read" in read_directories([tmp_path / "a.hcl"]).left_out[0]
 
 
 def test_a_file_that_can_not_be_read_is_named_with_its_place(tmp_path: Path) -> None:
     (tmp_path / "a.json").write_text('{"node_name": }')
     with pytest.raises(ConfigError, match=r"a\.json: .*line 1"):
-        read_folders([tmp_path])
+        read_directories([tmp_path])
     with pytest.raises(ConfigError, match=r"cache\.hcl: .* line 5 .*--encoding cp1252"):
-        read_folders([TEAM / "services"])
+        read_directories([TEAM / "services"])
 
 
 @pytest.mark.parametrize(
@@ -451,11 +451,11 @@ def test_access_control_does_not_vanish_without_a_token_of_management(
 ) -> None:
     """One that ends soon must not become the first one here, which lasts."""
     old = from_file(SNAPSHOT)
-    rights = OldRights(old)
-    manager = rights.manager()
+    permissions = OldPermissions(old)
+    manager = permissions.manager()
     assert manager is not None
     manager["ExpirationTime"] = "2100-01-01T00:00:00+00:00"
-    assert rights.manager() is rights.manager(MANAGEMENT) is None
+    assert permissions.manager() is permissions.manager(MANAGEMENT) is None
     resolved = resolve({"servers": [server.option[1]]}, environment, Path("/none"), Path("/none"))
     with pytest.raises(ConflictError, match="acl bootstrap"):
         list(transfer(old, resolved, "", dry_run=False))

@@ -82,10 +82,10 @@ def test_steps_have_names_of_their_own() -> None:
     assert "all" not in names
 
 
-def demo(environment: dict[str, str], folder: Path) -> tuple[int, dict[str, Any]]:
+def demo(environment: dict[str, str], directory: Path) -> tuple[int, dict[str, Any]]:
     done = subprocess.run(
         [sys.executable, "-m", "coordd_cli.main", "demo", "--json"],
-        env={**environment, "TMPDIR": str(folder)},
+        env={**environment, "TMPDIR": str(directory)},
         capture_output=True,
         text=True,
         timeout=500,

@@ -17,10 +17,10 @@ from tests.unit.cli.small_cluster import coordctl
 
 
 @contextmanager
-def dev(environment: dict[str, str], folder: Path, *options: str) -> Iterator[dict[str, str]]:
+def dev(environment: dict[str, str], directory: Path, *options: str) -> Iterator[dict[str, str]]:
     """It runs. Gives what it says of itself."""
     with subprocess.Popen(
-        [sys.executable, "-m", "coordd_cli.main", "dev", "-o", "json", "--data-dir", str(folder), *options],
+        [sys.executable, "-m", "coordd_cli.main", "dev", "-o", "json", "--data-dir", str(directory), *options],
         env=environment,
         stdout=subprocess.PIPE,
         text=True,

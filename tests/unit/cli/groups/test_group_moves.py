@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from coordd.errors import ConflictError, MovedError, RequestError, TimedOutError
 from coordd.messages import command as c
 from coordd.messages.client import Body, Info, Read, ReadResult, ServerInfo, Servers, ServersRequest, Write, Written
-from coordd.messages.codec import asked_elsewhere
+from coordd.messages.codec import asked_remote
 from coordd.messages.command import command_decoder
 from coordd.messages.datacenter import Elsewhere, RenewDatacenter, ServerElsewhere
 from coordd.messages.groups import AddGroup, BelongTo, EndMove
@@ -57,7 +57,7 @@ class Place:
     def ask(self, ask: Any) -> Any:
         body, name = ask.body, "main"
         if isinstance(body, Elsewhere):
-            name, body = body.datacenter, asked_elsewhere(body)
+            name, body = body.datacenter, asked_remote(body)
         answer = ask.result(self._answer(name, body))
         self.asked += 1
         if self.copies:
@@ -95,7 +95,7 @@ class Place:
                 except RequestError as error:
                     here.run(CopyKeys(one.prefix, one.datacenter, trouble=error.text))
 
-    def demand(self, home: str) -> None:
+    def require(self, home: str) -> None:
         """Check that one cluster alone answers for the keys, and that nothing is under way."""
         assert pairs(self.worlds[home], P) == KEYS
         for name, world in self.worlds.items():
@@ -134,9 +134,9 @@ def test_after_an_interruption_at_any_point_any_move_succeeds(start: str, second
         else:
             break
         WAYS[second](place.clusters())
-        place.demand(second)
+        place.require(second)
         left += 1
-    place.demand("logs")
+    place.require("logs")
     assert left > 5
 
 
@@ -149,7 +149,7 @@ def test_keys_of_a_session_stay_and_can_move_later() -> None:
         WAYS["metrics"](place.clusters())
     main.done(c.KvPut(f"{P}0", b"0", release="s1"))
     WAYS["metrics"](place.clusters())
-    place.demand("metrics")
+    place.require("metrics")
 
 
 def test_a_group_is_not_asked_as_if_it_were_the_first_cluster() -> None:
@@ -203,6 +203,6 @@ def copy_of(place: Place) -> CopyInfo:
 
 
 def test_a_wait_goes_on_while_there_is_progress() -> None:
-    texts = ["a", "a", "b", "b", "c", ""]
-    wait(cast(Any, None), lambda: texts.pop(0), 10.0)
-    assert not texts
+    strings = ["a", "a", "b", "b", "c", ""]
+    wait(cast(Any, None), lambda: strings.pop(0), 10.0)
+    assert not strings

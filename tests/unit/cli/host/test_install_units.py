@@ -9,7 +9,7 @@ import pytest
 
 from coordd.processes.children import program
 
-MOST_EXPOSURE = 2.0
+MAX_EXPOSURE = 2.0
 PROGRAMS = {
     "coordd.service": "coordd",
     "coordd-agent.service": "coordd-agent",
@@ -20,9 +20,9 @@ PROGRAMS = {
 
 @pytest.fixture(scope="module")
 def root(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    folder = tmp_path_factory.mktemp("root")
-    subprocess.run([*program("coordctl"), "install-units", "--root", str(folder)], check=True, capture_output=True)
-    return folder
+    directory = tmp_path_factory.mktemp("root")
+    subprocess.run([*program("coordctl"), "install-units", "--root", str(directory)], check=True, capture_output=True)
+    return directory
 
 
 def test_the_units_start_the_programs_of_this_installation(root: Path) -> None:
@@ -41,30 +41,30 @@ def install(root: Path) -> str:
     return done.stderr
 
 
-def modes(folder: Path) -> dict[str, int]:
-    return {path.name: path.stat().st_mode & 0o777 for path in folder.iterdir()}
+def modes(directory: Path) -> dict[str, int]:
+    return {path.name: path.stat().st_mode & 0o777 for path in directory.iterdir()}
 
 
 def test_what_a_closed_folder_has_protected_is_closed_before_the_folder_opens(tmp_path: Path) -> None:
-    folder = tmp_path / "etc/coordd"
-    folder.mkdir(parents=True)
+    directory = tmp_path / "etc/coordd"
+    directory.mkdir(parents=True)
     for name, mode in {"agent.toml": 0o644, "server.key": 0o600, "tool": 0o755}.items():
-        (folder / name).touch()
-        (folder / name).chmod(mode)
-    (folder / "tls").mkdir(mode=0o755)
-    folder.chmod(0o750)
+        (directory / name).touch()
+        (directory / name).chmod(mode)
+    (directory / "tls").mkdir(mode=0o755)
+    directory.chmod(0o750)
     told = install(tmp_path)
-    assert modes(folder) == {"agent.toml": 0o640, "server.key": 0o600, "tool": 0o750, "tls": 0o750}
+    assert modes(directory) == {"agent.toml": 0o640, "server.key": 0o600, "tool": 0o750, "tls": 0o750}
     assert "agent.toml" in told
     assert "server.key" not in told
 
 
 def test_in_an_open_folder_modes_stay(tmp_path: Path) -> None:
-    folder = tmp_path / "etc/coordd"
-    folder.mkdir(parents=True, mode=0o755)
-    (folder / "coordctl.toml").touch(mode=0o644)
+    directory = tmp_path / "etc/coordd"
+    directory.mkdir(parents=True, mode=0o755)
+    (directory / "coordctl.toml").touch(mode=0o644)
     install(tmp_path)
-    assert modes(folder) == {"coordctl.toml": 0o644}
+    assert modes(directory) == {"coordctl.toml": 0o644}
 
 
 @pytest.mark.needs("systemd-analyze")
@@ -77,4 +77,4 @@ def test_systemd_finds_nothing_wrong_and_little_exposed(root: Path, unit: str) -
         ["systemd-analyze", "security", "--offline=yes", "--no-pager", path], capture_output=True, text=True, check=True
     )
     (exposure,) = re.findall(r"exposure level for \S+: ([\d.]+)", judged.stdout)
-    assert float(exposure) <= MOST_EXPOSURE
+    assert float(exposure) <= MAX_EXPOSURE

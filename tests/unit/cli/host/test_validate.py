@@ -16,12 +16,12 @@ AGENT = (
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
-    folder = tmp_path / "etc"
-    (folder / "services.d").mkdir(parents=True)
-    (folder / "agent.toml").write_text(AGENT)
-    (folder / "coordctl.toml").write_text("timeout_s = 5\n")
-    (folder / "services.d" / "web.toml").write_text('[[services]]\nname = "web"\n')
-    return folder
+    directory = tmp_path / "etc"
+    (directory / "services.d").mkdir(parents=True)
+    (directory / "agent.toml").write_text(AGENT)
+    (directory / "coordctl.toml").write_text("timeout_s = 5\n")
+    (directory / "services.d" / "web.toml").write_text('[[services]]\nname = "web"\n')
+    return directory
 
 
 def test_a_folder_of_settings_and_definitions(folder: Path, environment: Environment) -> None:

@@ -20,11 +20,11 @@ from tests.unit.cli.small_cluster import SmallCluster, coordctl
 
 @contextmanager
 def going_on(
-    environment: dict[str, str], folder: Path, *arguments: str, out: Path | None = None
+    environment: dict[str, str], directory: Path, *arguments: str, out: Path | None = None
 ) -> Iterator[tuple[Path, "subprocess.Popen[bytes]"]]:
     """A command that does not end. Gives the file with what it says to people."""
-    said = folder / "said"
-    with said.open("wb") as errors, (out or folder / "out").open("wb") as output:
+    said = directory / "said"
+    with said.open("wb") as errors, (out or directory / "out").open("wb") as output:
         command = [sys.executable, "-m", "coordd_cli.main", *arguments]
         process = subprocess.Popen(command, env=environment, stdout=output, stderr=errors)
     try:

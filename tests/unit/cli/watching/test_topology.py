@@ -20,7 +20,7 @@ def first_views(query: topology.TopologyQuery, count: int, *replies: Any) -> lis
     try:
         return [views.get(timeout=60).value for _ in range(count)]
     finally:
-        polling.end()
+        polling.close()
 
 
 def test_only_changes_of_the_datacenters_are_reported(monkeypatch: pytest.MonkeyPatch) -> None:

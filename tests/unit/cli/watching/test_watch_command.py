@@ -11,17 +11,17 @@ from tests.unit.cli.small_cluster import SmallCluster
 from tests.unit.cli.watching.test_template_command import going_on
 
 
-def keys_until(last: str, environment: dict[str, str], folder: Path, *arguments: str) -> list[str]:
+def keys_until(last: str, environment: dict[str, str], directory: Path, *arguments: str) -> list[str]:
     """Run a watch until it has printed the key `last` and saved its index. Return the printed keys."""
 
     def printed() -> list[str] | None:
-        lines = [json.loads(line) for line in (folder / "out").read_text().split("\n")[:-1]]
-        if not lines or lines[-1]["id"] != last or not (folder / "seen").exists():
+        lines = [json.loads(line) for line in (directory / "out").read_text().split("\n")[:-1]]
+        if not lines or lines[-1]["id"] != last or not (directory / "seen").exists():
             return None
-        is_saved = json.loads((folder / "seen").read_text())["index"] == lines[-1]["index"]
+        is_saved = json.loads((directory / "seen").read_text())["index"] == lines[-1]["index"]
         return [line["id"] for line in lines] if is_saved else None
 
-    with going_on(environment, folder, *arguments):
+    with going_on(environment, directory, *arguments):
         return wait_for(printed, f"the change of {last}")
 
 

@@ -1,4 +1,4 @@
-"""Runs of servers that found a cluster: real `FoundingTalk`s under chance, which loses, repeats and delays what they say, kills
+"""Runs of servers that found a cluster: real `BootstrapTalk`s under chance, which loses, repeats and delays what they say, kills
 them at each write, and takes disks away.
 
     python -m tests.unit.server.bootstrap.runs 10000
@@ -12,8 +12,8 @@ from collections import Counter
 from collections.abc import Callable
 
 from coordd.messages.bootstrap import FoundingAnswer, FoundingQuestion
-from coordd.server.bootstrap.participant import FoundingTalk
-from coordd.storage.bootstrap import FoundingRecord
+from coordd.server.bootstrap.participant import BootstrapTalk
+from coordd.storage.bootstrap import BootstrapRecord
 from coordd.types import Configuration, Member, ServerId, make_server_id
 
 __all__ = ["run"]
@@ -33,8 +33,8 @@ class Life:
         self.member = Member(
             make_server_id(name, f"{chance.getrandbits(128):032x}"), f"{name}:1", f"{name}:2", name, True
         )
-        self.record = FoundingRecord()
-        self.talk: FoundingTalk | None = None
+        self.record = BootstrapRecord()
+        self.talk: BootstrapTalk | None = None
         self.led: Configuration | None = None
         """By a leader's word."""
 
@@ -58,7 +58,7 @@ class Run:
         self.counts: Counter[str] = Counter()
 
     def start(self, life: Life) -> None:
-        def write(record: FoundingRecord) -> None:
+        def write(record: BootstrapRecord) -> None:
             if not self.calm and self.chance.random() < 0.1:
                 if self.chance.random() < 0.5:
                     life.record = record
@@ -66,7 +66,7 @@ class Run:
                 raise KilledError
             life.record = record
 
-        life.talk = FoundingTalk(
+        life.talk = BootstrapTalk(
             me=life.member,
             cluster_name="test",
             names=self.names,

@@ -21,7 +21,7 @@ from typing import NamedTuple, TypeAlias
 
 from coordd.messages.bootstrap import Ask, Belongs, Found, Free, Overtaken
 from coordd.server.bootstrap.protocol import act, answer, ask, conclude
-from coordd.storage.bootstrap import FoundingRecord
+from coordd.storage.bootstrap import BootstrapRecord
 from coordd.types import Configuration, Member, ServerId, make_server_id
 from tests.unit.server.builders import expect
 
@@ -32,7 +32,7 @@ class Life(NamedTuple):
     """One life of a disk. The founder's name is 0."""
 
     name: int
-    record: FoundingRecord = FoundingRecord()
+    record: BootstrapRecord = BootstrapRecord()
     led: Configuration | None = None
     """A leader has filled its log."""
     telling: Configuration | None = None

@@ -8,26 +8,26 @@ from msgspec import structs
 
 from coordd.errors import DamagedError
 from coordd.server.bootstrap import driver
-from coordd.server.bootstrap.driver import founding_record
+from coordd.server.bootstrap.driver import bootstrap_record
 from coordd.server.join_settings import JoinSettings
 from coordd.server.members.bootstrap_advice import next_step
-from coordd.storage.bootstrap import FoundingRecord, write_founding
+from coordd.storage.bootstrap import BootstrapRecord, write_bootstrap
 from coordd.storage.recovery import Recovered
 from coordd.types import Base, Configuration, HardState, Index, LogSlice, Member, make_server_id
 from tests.unit.server.builders import key, settings, sid
 from tests.unit.server.support import member
 
 
-def advice(folder: Path, *members: Member, cluster_id: str = "", join: bool = False, expect: int = 0) -> str:
+def advice(directory: Path, *members: Member, cluster_id: str = "", join: bool = False, expect: int = 0) -> str:
     """To s1, whose folder is empty or, with a cluster's id, was emptied by --refill."""
     asked = JoinSettings(address="10.0.0.2:8311", public_key=key("s2"))
-    given = settings(folder, join=asked if join else ("s1", "s2", "s3") if expect else None, expect=expect)
+    given = settings(directory, join=asked if join else ("s1", "s2", "s3") if expect else None, expect=expect)
     return next_step(given, sid("s1"), key("s1"), cluster_id, members)
 
 
 def test_an_operator_is_told_what_fits_the_cluster(tmp_path: Path) -> None:
     earlier = structs.replace(member(sid("s1")), id=make_server_id("s1", "f" * 32))
-    elsewhere = structs.replace(earlier, raft_address="10.0.0.9:8310")
+    remote = structs.replace(earlier, raft_address="10.0.0.9:8310")
     two = member(sid("s2"))
     adding = f"add-peer s1 --raft 10.0.0.1:8310 --client 10.0.0.1:8311 --public-key '{key('s1')}'"
     replacing = adding.replace("s1 --raft", "s1 --replaces s1 --raft")
@@ -40,7 +40,7 @@ def test_an_operator_is_told_what_fits_the_cluster(tmp_path: Path) -> None:
     assert adding in removed
     assert "bootstrap" not in removed
     assert replacing in advice(tmp_path, two, earlier)
-    another = advice(tmp_path, two, elsewhere)
+    another = advice(tmp_path, two, remote)
     assert "give this one another name" in another
     well = advice(tmp_path, two, earlier, member(sid("s1")), cluster_id="c1")
     assert "nothing is to be done" in well
@@ -65,7 +65,7 @@ def test_a_founding_server_is_told_whom_it_waits_for(tmp_path: Path) -> None:
 
 
 ME = sid("s1")
-FOUNDED = Configuration("c1", "test", (member(ME),))
+BOOTSTRAPPED = Configuration("c1", "test", (member(ME),))
 
 
 def recovered(*configurations: tuple[Index, Configuration]) -> Recovered:
@@ -73,25 +73,25 @@ def recovered(*configurations: tuple[Index, Configuration]) -> Recovered:
 
 
 def test_an_older_version_has_left_no_record_but_the_first_entry(tmp_path: Path) -> None:
-    assert founding_record(tmp_path, ME, recovered()) == FoundingRecord()
-    assert founding_record(tmp_path, ME, recovered((1, FOUNDED), (5, FOUNDED))).configuration == FOUNDED
-    assert founding_record(tmp_path, ME, recovered((5, FOUNDED))) == FoundingRecord()
-    record = FoundingRecord((3, ME), FOUNDED, (3, ME))
-    write_founding(tmp_path, ME, record)
-    assert founding_record(tmp_path, ME, recovered((1, FOUNDED))) == record
+    assert bootstrap_record(tmp_path, ME, recovered()) == BootstrapRecord()
+    assert bootstrap_record(tmp_path, ME, recovered((1, BOOTSTRAPPED), (5, BOOTSTRAPPED))).configuration == BOOTSTRAPPED
+    assert bootstrap_record(tmp_path, ME, recovered((5, BOOTSTRAPPED))) == BootstrapRecord()
+    record = BootstrapRecord((3, ME), BOOTSTRAPPED, (3, ME))
+    write_bootstrap(tmp_path, ME, record)
+    assert bootstrap_record(tmp_path, ME, recovered((1, BOOTSTRAPPED))) == record
 
 
 def test_a_damaged_record_matters_only_while_there_is_no_cluster(tmp_path: Path) -> None:
     (tmp_path / "founding.json").write_text("{}")
     with pytest.raises(DamagedError):
-        founding_record(tmp_path, ME, recovered())
-    assert founding_record(tmp_path, ME, recovered((5, FOUNDED))) == FoundingRecord()
+        bootstrap_record(tmp_path, ME, recovered())
+    assert bootstrap_record(tmp_path, ME, recovered((5, BOOTSTRAPPED))) == BootstrapRecord()
 
 
 def test_a_cluster_that_was_founded_anew_is_not_taken_for_the_one_before(tmp_path: Path) -> None:
     """The log of the server that it was made of begins with the configuration of the earlier cluster."""
-    anew = structs.replace(FOUNDED, cluster_id="c2")
-    assert founding_record(tmp_path, ME, recovered((1, FOUNDED), (9, anew))) == FoundingRecord()
+    anew = structs.replace(BOOTSTRAPPED, cluster_id="c2")
+    assert bootstrap_record(tmp_path, ME, recovered((1, BOOTSTRAPPED), (9, anew))) == BootstrapRecord()
 
 
 @pytest.mark.parametrize(

@@ -22,8 +22,8 @@ from coordd.messages.codec import decode_reply, encode_request
 from coordd.messages.join import MAX_MEETING_BYTES, Greeting, encode_greeting
 from coordd.resolver.hosts import Resolver
 from coordd.server.bootstrap.join import Meeting
-from coordd.server.bootstrap.participant import FoundingTalk
-from coordd.storage.bootstrap import FoundingRecord
+from coordd.server.bootstrap.participant import BootstrapTalk
+from coordd.storage.bootstrap import BootstrapRecord
 from coordd.transport.clients import Connection, Context, close_context, open_context
 from coordd.transport.join import MeetingSocket
 from coordd.transport.security import ClusterSecret, Gate, KeyPair, generate
@@ -56,11 +56,11 @@ class Host:
         self.listed: tuple[ServerInfo, ...] = ()
         self.greeted: list[ServerId] = []
         self.told: list[Servers] = []
-        self.talk = FoundingTalk(
+        self.talk = BootstrapTalk(
             me=self.member,
             cluster_name="test",
             names=list(ports),
-            record=FoundingRecord(),
+            record=BootstrapRecord(),
             write=lambda record: None,
             cluster_id=lambda: "",
         )
@@ -195,7 +195,7 @@ def test_who_knows_only_the_public_key_learns_who_the_servers_are_and_nothing_el
     refused, servers = map(decode_reply, ask(hosts[0], stranger, *frames, b"garbage", info))
     assert isinstance(refused.body, Error)
     assert servers == Reply(7, Servers("", "test", host.listed, 1))
-    assert hosts[0].talk._record == FoundingRecord()
+    assert hosts[0].talk._record == BootstrapRecord()
     proved = encode_greeting(Greeting(SECRET.prove(stranger.public), question))
     assert len(ask(hosts[0], stranger, proved)) == 2
     assert hosts[0].talk._record.promised == question.ballot

@@ -7,8 +7,8 @@ from msgspec import structs
 
 from coordd.errors import DiskFullError
 from coordd.messages.bootstrap import NO_BALLOT, Ask, Belongs, Found, FoundingAnswer, Free, Overtaken, Refused, Wanted
-from coordd.server.bootstrap.participant import FoundingTalk
-from coordd.storage.bootstrap import FoundingRecord
+from coordd.server.bootstrap.participant import BootstrapTalk
+from coordd.storage.bootstrap import BootstrapRecord
 from coordd.types import Configuration, Member
 from tests.correctness.sim.mutation import Edit, planted
 from tests.unit.server.bootstrap.runs import run
@@ -23,11 +23,11 @@ FIRST = (1, ONE.id)
 class Host:
     """A server with its disk."""
 
-    def __init__(self, me: Member, record: FoundingRecord | None = None, names: Sequence[str] = NAMES) -> None:
-        self.disk = record or FoundingRecord()
+    def __init__(self, me: Member, record: BootstrapRecord | None = None, names: Sequence[str] = NAMES) -> None:
+        self.disk = record or BootstrapRecord()
         self.full = False
         self.cluster_id = ""
-        self.talk = FoundingTalk(
+        self.talk = BootstrapTalk(
             me=me,
             cluster_name="test",
             names=names,
@@ -37,7 +37,7 @@ class Host:
         )
         self.talk.wanted = True
 
-    def _write(self, record: FoundingRecord) -> None:
+    def _write(self, record: BootstrapRecord) -> None:
         if self.full:
             raise DiskFullError("no space left")
         self.disk = record
@@ -72,7 +72,7 @@ def test_the_founder_asks_until_all_have_answered_and_then_tells_them() -> None:
     configuration = one.disk.configuration
     assert configuration is not None
     assert configuration.members == (ONE, TWO, THREE)
-    assert one.disk == FoundingRecord(FIRST, configuration, FIRST)
+    assert one.disk == BootstrapRecord(FIRST, configuration, FIRST)
     found = Found(FIRST, configuration)
     assert one.talk.turn() == [("s2", found), ("s3", found)]
     assert one.talk.configuration is None, "nobody would vote for it yet"
@@ -82,7 +82,7 @@ def test_the_founder_asks_until_all_have_answered_and_then_tells_them() -> None:
 
 def test_a_server_that_is_told_acts_and_tells_the_others() -> None:
     configuration = Configuration("c1", "test", (ONE, TWO, THREE))
-    two = Host(TWO, FoundingRecord(FIRST))
+    two = Host(TWO, BootstrapRecord(FIRST))
     answer = Belongs(FIRST, TWO.id, "c1", configuration)
     assert two.talk.heard(Found(FIRST, configuration)) == two.talk.heard(Found(FIRST, configuration)) == answer
     assert two.talk.configuration == configuration
@@ -92,10 +92,10 @@ def test_a_server_that_is_told_acts_and_tells_the_others() -> None:
 
 def test_a_server_that_has_promised_itself_to_another_ballot_says_so() -> None:
     configuration = Configuration("c1", "test", (ONE, TWO, THREE))
-    two = Host(TWO, FoundingRecord((5, ONE.id)))
+    two = Host(TWO, BootstrapRecord((5, ONE.id)))
     assert two.talk.heard(Found(FIRST, configuration)) == Overtaken((5, ONE.id), TWO.id)
     assert two.talk.configuration is None
-    one = Host(ONE, FoundingRecord(FIRST, configuration, FIRST))
+    one = Host(ONE, BootstrapRecord(FIRST, configuration, FIRST))
     one.answers(s2=Overtaken((5, ONE.id), TWO.id))
     assert ("s2", Ask((6, ONE.id), "test", NAMES)) in one.talk.turn()
 
@@ -126,11 +126,11 @@ def test_a_server_alone_needs_no_answer() -> None:
 
 
 def test_a_cluster_without_the_founder_is_passed_on_until_it_is_gone() -> None:
-    elsewhere = Configuration("c1", "test", (TWO, THREE))
+    remote = Configuration("c1", "test", (TWO, THREE))
     one = Host(ONE)
     one.talk.turn()
-    assert one.answers(s2=Belongs(FIRST, TWO.id, "c1", elsewhere)) == ["s2", "s3"]
-    assert ("s3", Found(FIRST, elsewhere)) in one.talk.turn()
+    assert one.answers(s2=Belongs(FIRST, TWO.id, "c1", remote)) == ["s2", "s3"]
+    assert ("s3", Found(FIRST, remote)) in one.talk.turn()
     assert one.talk.configuration is None
     one.answers(s2=Free(FIRST, TWO))
     assert ("s3", Ask((2, ONE.id), "test", NAMES)) in one.talk.turn()
@@ -139,9 +139,9 @@ def test_a_cluster_without_the_founder_is_passed_on_until_it_is_gone() -> None:
 def test_what_an_operator_must_do_is_said() -> None:
     one, two = Host(ONE), Host(TWO)
     one.talk.turn()
-    elsewhere = Configuration("c9", "test", (TWO, THREE))
+    remote = Configuration("c9", "test", (TWO, THREE))
     for _ in range(2):
-        one.answers(s2=Belongs(FIRST, TWO.id, "c9", elsewhere))
+        one.answers(s2=Belongs(FIRST, TWO.id, "c9", remote))
         assert "`coordctl operator recover` on s2" in one.talk.obstacles["s2"]
         assert "empty" not in one.talk.obstacles["s2"], "it may be the only folder with the data"
     one.answers(s2=Free(FIRST, THREE))

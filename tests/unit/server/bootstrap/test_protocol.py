@@ -7,7 +7,7 @@ import pytest
 from coordd.errors import DamagedError
 from coordd.messages.bootstrap import NO_BALLOT, Belongs, Free, Overtaken
 from coordd.server.bootstrap.protocol import act, answer, ask, conclude
-from coordd.storage.bootstrap import FoundingRecord, read_founding, write_founding
+from coordd.storage.bootstrap import BootstrapRecord, read_bootstrap, write_bootstrap
 from coordd.types import Configuration, Member
 from tests.correctness.sim.mutation import Edit, planted
 from tests.unit.server.bootstrap.search import Bounds, search
@@ -46,7 +46,7 @@ def test_the_search_finds_planted_faults(fault: Edit) -> None:
 
 
 def test_a_promise_yields_only_to_a_higher_ballot() -> None:
-    record, reply = answer(FoundingRecord(), TWO, "", BALLOT)
+    record, reply = answer(BootstrapRecord(), TWO, "", BALLOT)
     assert reply == Free(BALLOT, TWO)
     assert answer(record, TWO, "", NO_BALLOT) == (record, Overtaken(BALLOT, TWO.id))
     higher, _ = answer(record, TWO, "", (2, ONE.id))
@@ -54,46 +54,46 @@ def test_a_promise_yields_only_to_a_higher_ballot() -> None:
 
 
 def test_who_belongs_to_a_cluster_says_so_and_promises_nothing() -> None:
-    record = FoundingRecord(BALLOT, found((ONE, TWO)), BALLOT)
+    record = BootstrapRecord(BALLOT, found((ONE, TWO)), BALLOT)
     assert answer(record, TWO, "c1", (5, ONE.id)) == (record, Belongs((5, ONE.id), TWO.id, "c1", record.configuration))
 
 
 def test_the_founder_asks_with_a_higher_number_than_it_has_used_or_heard_of() -> None:
-    assert ask(FoundingRecord((3, ONE.id)), ONE.id, (7, TWO.id)).promised == (8, ONE.id)
-    assert ask(FoundingRecord((3, ONE.id)), ONE.id, NO_BALLOT).promised == (4, ONE.id)
+    assert ask(BootstrapRecord((3, ONE.id)), ONE.id, (7, TWO.id)).promised == (8, ONE.id)
+    assert ask(BootstrapRecord((3, ONE.id)), ONE.id, NO_BALLOT).promised == (4, ONE.id)
 
 
 def test_a_server_acts_for_ever_on_what_it_was_told_first() -> None:
     first, second = found((ONE, TWO, THREE)), Configuration("c2", "test", (ONE, TWO))
-    record = act(FoundingRecord(BALLOT), TWO.id, BALLOT, first)
-    assert record == FoundingRecord(BALLOT, first, BALLOT)
+    record = act(BootstrapRecord(BALLOT), TWO.id, BALLOT, first)
+    assert record == BootstrapRecord(BALLOT, first, BALLOT)
     assert act(record, TWO.id, BALLOT, second) is None
-    assert act(FoundingRecord(BALLOT), TWO.id, BALLOT, found((ONE, THREE))) is None
+    assert act(BootstrapRecord(BALLOT), TWO.id, BALLOT, found((ONE, THREE))) is None
 
 
 def test_a_cluster_that_exists_is_not_founded_again() -> None:
     """Its configuration is passed on, if it is known."""
-    elsewhere = found((TWO, THREE))
-    answers: dict[str, Free | Belongs] = {"s2": Belongs(BALLOT, TWO.id, "c1", elsewhere), "s3": Free(BALLOT, THREE)}
-    assert conclude(FoundingRecord(BALLOT), ONE, answers, ["s2", "s3"], found) == elsewhere
+    remote = found((TWO, THREE))
+    answers: dict[str, Free | Belongs] = {"s2": Belongs(BALLOT, TWO.id, "c1", remote), "s3": Free(BALLOT, THREE)}
+    assert conclude(BootstrapRecord(BALLOT), ONE, answers, ["s2", "s3"], found) == remote
     answers["s2"] = Belongs(BALLOT, TWO.id, "c1", None)
-    assert conclude(FoundingRecord(BALLOT), ONE, answers, ["s2", "s3"], found) is None
+    assert conclude(BootstrapRecord(BALLOT), ONE, answers, ["s2", "s3"], found) is None
 
 
 # --- on disk ---------------------------------------------------------------------------------------------------------
 
 
 def test_what_was_promised_is_read_again_by_the_same_life_of_the_folder(tmp_path: Path) -> None:
-    assert read_founding(tmp_path, ONE.id) == FoundingRecord()
-    record = FoundingRecord(BALLOT, found((ONE, TWO)), BALLOT)
-    write_founding(tmp_path, ONE.id, record)
-    assert read_founding(tmp_path, ONE.id) == record
-    assert read_founding(tmp_path, sid("s1", 2)) == FoundingRecord()
+    assert read_bootstrap(tmp_path, ONE.id) == BootstrapRecord()
+    record = BootstrapRecord(BALLOT, found((ONE, TWO)), BALLOT)
+    write_bootstrap(tmp_path, ONE.id, record)
+    assert read_bootstrap(tmp_path, ONE.id) == record
+    assert read_bootstrap(tmp_path, sid("s1", 2)) == BootstrapRecord()
 
 
 def test_a_damaged_promise_is_no_promise(tmp_path: Path) -> None:
-    write_founding(tmp_path, ONE.id, FoundingRecord(BALLOT))
+    write_bootstrap(tmp_path, ONE.id, BootstrapRecord(BALLOT))
     path = tmp_path / "founding.json"
     path.write_bytes(path.read_bytes().replace(b"1,", b"2,", 1))
     with pytest.raises(DamagedError, match="empty folder"):
-        read_founding(tmp_path, ONE.id)
+        read_bootstrap(tmp_path, ONE.id)

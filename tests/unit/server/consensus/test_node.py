@@ -19,7 +19,7 @@ from coordd.messages.peer import (
 )
 from coordd.messages.query import KvGet, KvPairs
 from coordd.raft.events import SnapshotReceived
-from coordd.raft.output import Accepted, Fact, Refusal
+from coordd.raft.output import Accepted, LogEvent, Refusal
 from coordd.state.file.position import read_position
 from coordd.state.machine import Machine
 from coordd.storage.reserve import Reserve
@@ -191,7 +191,7 @@ def test_a_tick_is_due_at_the_deadline_and_makes_an_election(make_world: MakeWor
 def test_a_hanging_disk_silences_a_leader(make_world: MakeWorld) -> None:
     world = make_world(3, lead=True)
     world.disk.pending_since = world.now
-    beats = 0
+    heartbeats = 0
     for _ in range(20):
         world.now = world.node.next_deadline
         world.wire.sent.clear()
@@ -199,9 +199,9 @@ def test_a_hanging_disk_silences_a_leader(make_world: MakeWorld) -> None:
         if world.now - world.disk.pending_since > 0.15:
             assert not [m for m in world.wire.sent if isinstance(m, Heartbeat)]
         else:
-            beats += 1
+            heartbeats += 1
             world.let_peers_answer()
-    assert beats
+    assert heartbeats
     assert not world.node.leading  # nobody answers a silent leader, and it notices
 
 
@@ -331,7 +331,7 @@ def test_a_state_that_is_older_than_the_log_or_newer_is_refused(world: World) ->
 
 
 def test_a_full_disk_of_the_state_pauses_applying_and_ends_by_itself(world: World) -> None:
-    facts: list[Fact] = []
+    facts: list[LogEvent] = []
     world.node.on_fact = facts.append
     machine = world.node.machine
     real = machine.apply
@@ -403,14 +403,14 @@ def test_a_leader_with_a_full_disk_hands_over_to_who_has_space(make_world: MakeW
 def test_a_leader_with_a_full_disk_leads_on_if_nobody_has_more_space(make_world: MakeWorld) -> None:
     """Its heartbeats go on too, or nobody would answer reads any more."""
     world = make_world(3, lead=True)
-    beat(world, *world.peers)
+    heartbeat(world, *world.peers)
     assert set(full(world)) == {"Heartbeat"}
     leading = world.node.raft.replica.leading
     assert leading is not None
     assert leading.transfer is None
 
 
-def beat(world: World, *without_space: ServerId) -> None:
+def heartbeat(world: World, *without_space: ServerId) -> None:
     """One round of heartbeats. These servers answer as `test_a_server_with_a_full_disk_tells_its_leader` has it."""
     world.wire.sent.clear()
     world.now = world.node.next_deadline
@@ -434,15 +434,15 @@ def test_a_server_with_a_full_disk_tells_its_leader(make_world: MakeWorld) -> No
 def test_a_leader_takes_nothing_that_most_others_have_no_space_for(make_world: MakeWorld) -> None:
     """They would use up what they need for an election, and it would never be committed."""
     world = make_world(3, lead=True)
-    beat(world, world.peers[0])
+    heartbeat(world, world.peers[0])
     assert not world.node.lacks_space()
-    beat(world, *world.peers)
+    heartbeat(world, *world.peers)
     assert world.node.lacks_space()
     assert not world.node.disk_full
 
 
 def test_the_reserve_is_given_up_at_a_full_disk_and_writes_are_refused_until_it_is_back(world: World) -> None:
-    world.node.reserve = reserve = Reserve(world.folder, 4096)
+    world.node.reserve = reserve = Reserve(world.directory, 4096)
     world.node.renew_reserve(world.now)
     assert not world.node.disk_full
     world.node.propose([put("a")], world.now)
@@ -492,13 +492,13 @@ def test_rule_63_a_heartbeat_that_waited_in_a_buffer_makes_nothing_young(make_wo
     """This process slept; when it wakes the leader may be long gone, and its last words lie there, unread."""
     world = make_world(3)
     last = world.node.raft.replica.log.last
-    beats = [Heartbeat(5, world.peers[0], world.me, 1, last, n, last, 0.0, n - 1, heard_in=1) for n in (1, 2, 3)]
-    for beat in beats[:2]:
-        world.node.receive(beat, world.now)
+    heartbeats = [Heartbeat(5, world.peers[0], world.me, 1, last, n, last, 0.0, n - 1, heard_in=1) for n in (1, 2, 3)]
+    for heartbeat in heartbeats[:2]:
+        world.node.receive(heartbeat, world.now)
     world.settle()
     assert world.node.age(world.now) == 0.0
     world.now += 7.0
-    world.node.receive(beats[2], world.now)
+    world.node.receive(heartbeats[2], world.now)
     assert world.node.age(world.now) == 7.0
 
 
@@ -587,7 +587,7 @@ def test_heartbeats_are_answered_while_a_received_state_is_opened(make_world: Ma
     """A large one takes seconds to verify; a leader that needs this voter must not lose it meanwhile (rule 82)."""
     source = make_world(lead=True)
     meta, content = snapshot_of(source)
-    world = make_world(3, founded=False)
+    world = make_world(3, bootstrapped=False)
     leader = sid("s2")
     world.node.receive(InstallSnapshot(5, leader, world.me, 3, meta), world.now)
     world.persist()
@@ -612,7 +612,7 @@ def test_a_snapshot_is_installed_before_it_is_acknowledged(make_world: MakeWorld
     source.settle()
     meta, content = snapshot_of(source)
 
-    world = make_world(3, founded=False)
+    world = make_world(3, bootstrapped=False)
     leader = sid("s2")
     told: list[str] = []
     world.node.on_machine = lambda: told.append("machine")

@@ -7,7 +7,7 @@ from coordd.messages.client import Read
 from coordd.messages.query import KvGet
 from coordd.server.groups.root_link import Belonging
 from coordd.server.groups.settings import FirstCluster, GroupSettings, ServerOfFirstCluster
-from coordd.server.rpc.delegated_acl import KEPT_SECONDS, ToldRights
+from coordd.server.rpc.delegated_acl import KEPT_SECONDS, DelegatedAcl
 from tests.unit.server.conftest import MakeDesk
 from tests.unit.server.requests.test_api import raise_level
 
@@ -24,7 +24,7 @@ def test_the_leader_says_it_once_all_servers_can_know_it(make_desk: MakeDesk) ->
     desk = make_desk(3)
     machine = desk.world.node.machine
     belonging = Belonging(
-        desk.world.node, SETTINGS, desk.side.writes.propose_for, ToldRights(cast(Any, None), lambda: 0.0)
+        desk.world.node, SETTINGS, desk.side.writes.propose_for, DelegatedAcl(cast(Any, None), lambda: 0.0)
     )
     belonging.tick(desk.now)
     desk.pass_time(1)
@@ -46,7 +46,7 @@ def test_the_leader_says_it_once_all_servers_can_know_it(make_desk: MakeDesk) ->
 def test_a_leader_that_is_told_nothing_hands_over(make_desk: MakeDesk) -> None:
     desk = make_desk(3)
     raise_level(desk)
-    told = ToldRights(cast(Any, None), desk.clock)
+    told = DelegatedAcl(cast(Any, None), desk.clock)
     belonging = Belonging(desk.world.node, SETTINGS, desk.side.writes.propose_for, told)
     belonging.tick(desk.now)
     leading = desk.world.node.raft.replica.leading

@@ -40,13 +40,15 @@ MEMBERS = tuple(
 PLAN = Plan(GROUP, MEMBERS, "c1", founded=False)
 
 
-def own(folder: Path, name: str = "s1", **others: Any) -> ServerSettings:
-    return ServerSettings(name=name, cluster_name="main", data_dir=folder, join=("s1", "s2"), secret="0" * 64, **others)
+def own(directory: Path, name: str = "s1", **others: Any) -> ServerSettings:
+    return ServerSettings(
+        name=name, cluster_name="main", data_dir=directory, join=("s1", "s2"), secret="0" * 64, **others
+    )
 
 
-def written(folder: Path, plan: Plan, settings: ServerSettings) -> GroupSettings:
+def written(directory: Path, plan: Plan, settings: ServerSettings) -> GroupSettings:
     """The settings as the child reads them."""
-    return load(GroupSettings, write_toml(folder / f"{settings.name}.toml", settings_of(plan, settings)))
+    return load(GroupSettings, write_toml(directory / f"{settings.name}.toml", settings_of(plan, settings)))
 
 
 def test_the_settings_of_a_groups_server_follow_from_those_of_this_one(tmp_path: Path) -> None:
@@ -54,7 +56,7 @@ def test_the_settings_of_a_groups_server_follow_from_those_of_this_one(tmp_path:
     one, two = (written(tmp_path, PLAN, own(tmp_path, name, zone="z1", raft=raft)) for name in ("s1", "s2"))
     assert (one.name, one.cluster_name, one.zone, one.admit) == ("s1", "metrics", "z1", True)
     assert (one.raft_address, one.client_address) == ("0.0.0.0:8320", "0.0.0.0:8321")
-    assert one.meeting_address == "0.0.0.0:8322"
+    assert one.join_address == "0.0.0.0:8322"
     assert one.join == two.join == ("s1=s1.example:8322", "s2=s2.example:8322", "s3=s3.example:8322")
     assert one.expected_names == ("s1", "s2", "s3")
     assert two.raft.priority > one.raft.priority
@@ -107,15 +109,15 @@ def test_the_files_are_for_this_user_alone_and_the_key_stays(tmp_path: Path, mon
         return socket.socket(), None
 
     monkeypatch.setattr(module, "start_child", start)
-    folder = tmp_path / "groups" / PLAN.folder
+    directory = tmp_path / "groups" / PLAN.directory
     for pair in (KEYS["s1"], KEYS["s2"]):  # the server has got another key since
-        module.start_server(folder, PLAN, own(tmp_path), pair).pipe.close()
-    assert started == 2 * [("coordd.server.group_main", "--config", str(folder / "server.toml"))]
-    assert load_key_file(folder / "server.key") == KEYS["s1"]
-    assert ClusterSecret((folder / "secret").read_text())
-    assert SECRET not in (folder / "secret").read_text()
-    assert {file.stat().st_mode & 0o077 for file in (folder, *folder.iterdir())} == {0}
-    assert tomllib.loads((folder / "server.toml").read_text())["name"] == "s1"
+        module.start_server(directory, PLAN, own(tmp_path), pair).pipe.close()
+    assert started == 2 * [("coordd.server.group_main", "--config", str(directory / "server.toml"))]
+    assert load_key_file(directory / "server.key") == KEYS["s1"]
+    assert ClusterSecret((directory / "secret").read_text())
+    assert SECRET not in (directory / "secret").read_text()
+    assert {file.stat().st_mode & 0o077 for file in (directory, *directory.iterdir())} == {0}
+    assert tomllib.loads((directory / "server.toml").read_text())["name"] == "s1"
 
 
 # --- processes --------------------------------------------------------------------------------------------------------
@@ -144,12 +146,12 @@ class AtOnce:
 
 
 class Process:
-    def __init__(self, folder: Path, plan: Plan) -> None:
+    def __init__(self, directory: Path, plan: Plan) -> None:
         self.plan = plan
         self.status: int | None = None
         self.killed = False
         self.pipe, self.theirs = map(Pipe, socket.socketpair())
-        folder.mkdir(parents=True, exist_ok=True)
+        directory.mkdir(parents=True, exist_ok=True)
 
     def poll(self) -> int | None:
         return self.status
@@ -170,7 +172,7 @@ class Stage:
         self.processes: list[Process] = []
         self.watched: set[Pipe] = set()
         self.fault = ""
-        self.folder = desk.world.folder / "groups"
+        self.directory = desk.world.directory / "groups"
         raise_level(desk)
         self.groups = self.begin()
 
@@ -180,13 +182,17 @@ class Stage:
             watch=lambda pipe, begins: (self.watched.add if begins else self.watched.discard)(pipe),
         )
         return Groups(
-            self.desk.world.node, ports, wake=lambda: None, start=self._start, tell_rights=self.desk.side.tell_rights
+            self.desk.world.node,
+            ports,
+            wake=lambda: None,
+            start=self._start,
+            tell_permissions=self.desk.side.tell_permissions,
         )
 
-    def _start(self, folder: Path, plan: Plan) -> Child:
+    def _start(self, directory: Path, plan: Plan) -> Child:
         if self.fault:
             raise StorageError(self.fault)
-        self.processes.append(Process(folder, plan))
+        self.processes.append(Process(directory, plan))
         return Child(self.processes[-1].pipe, self.processes[-1])
 
     def tick(self, seconds: float = 0.0) -> None:
@@ -201,13 +207,13 @@ class Stage:
         self.tick()
 
     @property
-    def folders(self) -> list[str]:
-        return sorted(one.name.partition("-")[0] for one in self.folder.iterdir())
+    def directories(self) -> list[str]:
+        return sorted(one.name.partition("-")[0] for one in self.directory.iterdir())
 
 
 @pytest.fixture
 def stage(make_desk: MakeDesk, monkeypatch: pytest.MonkeyPatch) -> Iterator[Stage]:
-    monkeypatch.setattr(module, "Helper", AtOnce)
+    monkeypatch.setattr(module, "WorkerThread", AtOnce)
     stage = Stage(make_desk(1))
     yield stage
     for process in stage.processes:
@@ -221,7 +227,7 @@ ADD = AddGroup("metrics", "test", SECRET)
 def test_a_cluster_without_groups_starts_nothing(stage: Stage) -> None:
     stage.tick(10)
     assert stage.processes == []
-    assert not stage.folder.exists()
+    assert not stage.directory.exists()
 
 
 def test_a_server_runs_beside_this_one_while_there_is_a_group(stage: Stage) -> None:
@@ -230,10 +236,10 @@ def test_a_server_runs_beside_this_one_while_there_is_a_group(stage: Stage) -> N
     assert process.plan.group.name == "metrics"
     stage.run(RemoveGroup("metrics"))
     assert process.told_to_end
-    assert stage.folders == ["metrics"]
+    assert stage.directories == ["metrics"]
     process.status = 0
     stage.tick()
-    assert stage.folders == []
+    assert stage.directories == []
     stage.tick(100)
     assert len(stage.processes) == 1
 
@@ -332,7 +338,7 @@ def test_a_removed_groups_files_are_deleted_after_a_restart(stage: Stage) -> Non
     assert isinstance(stage.desk.answer(write(RemoveGroup("metrics"))), Written)
     stage.groups = stage.begin()
     stage.tick()
-    assert stage.folders == ["other"]
+    assert stage.directories == ["other"]
 
 
 def test_a_state_that_may_lag_deletes_nothing(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:

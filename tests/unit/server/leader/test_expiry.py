@@ -3,7 +3,7 @@
 import pytest
 
 from coordd.messages.command import Deregister, ExpireClients, ExpireSessions, NodeStatus, SetNodeStatus
-from coordd.server.leader.expiry import BeatTimers, ClientTimers, SessionTimers
+from coordd.server.leader.expiry import ClientTimers, HeartbeatTimers, SessionTimers
 from coordd.state.locks.sessions import SessionAlive
 
 TERM = 7
@@ -161,7 +161,7 @@ def test_refused_clients_are_due_again() -> None:
 
 
 def test_a_node_that_falls_silent_turns_critical_once() -> None:
-    timers = BeatTimers(TERM, {"a": True, "b": True}, 5.0, 100.0, 50.0)
+    timers = HeartbeatTimers(TERM, {"a": True, "b": True}, 5.0, 100.0, 50.0)
     timers.heard("a", 53.0)
     assert timers.due(54.9) is None
     assert named(timers.due(55.0)) == {"b": "critical"}
@@ -170,13 +170,13 @@ def test_a_node_that_falls_silent_turns_critical_once() -> None:
 
 
 def test_a_node_without_an_agent_is_left_alone() -> None:
-    timers = BeatTimers(TERM, {"a": None}, 5.0, 100.0, 50.0)
+    timers = HeartbeatTimers(TERM, {"a": None}, 5.0, 100.0, 50.0)
     assert timers.due(1000.0) is None
     assert timers.reap(1000.0) == []
 
 
 def test_a_new_or_silent_node_that_is_heard_passes() -> None:
-    timers = BeatTimers(TERM, {"new": None, "silent": False}, 5.0, 100.0, 50.0)
+    timers = HeartbeatTimers(TERM, {"new": None, "silent": False}, 5.0, 100.0, 50.0)
     timers.heard("new", 51.0)
     timers.heard("silent", 51.0)
     timers.heard("unknown", 51.0)
@@ -185,14 +185,14 @@ def test_a_new_or_silent_node_that_is_heard_passes() -> None:
 
 
 def test_a_node_that_passes_from_the_start_but_never_beats_turns_critical() -> None:
-    timers = BeatTimers(TERM, {}, 5.0, 100.0, 50.0)
+    timers = HeartbeatTimers(TERM, {}, 5.0, 100.0, 50.0)
     timers.sync({"a": True}, 60.0)
     assert timers.due(64.9) is None
     assert named(timers.due(65.0)) == {"a": "critical"}
 
 
 def test_a_flip_on_its_way_is_not_undone_by_what_the_state_still_says() -> None:
-    timers = BeatTimers(TERM, {"a": True}, 5.0, 100.0, 50.0)
+    timers = HeartbeatTimers(TERM, {"a": True}, 5.0, 100.0, 50.0)
     assert named(timers.due(55.0)) == {"a": "critical"}
     timers.sync({"a": True, "b": None}, 55.1)
     assert timers.due(56.0) is None
@@ -204,14 +204,14 @@ def test_a_flip_on_its_way_is_not_undone_by_what_the_state_still_says() -> None:
 
 
 def test_a_flip_that_never_comes_into_the_state_is_made_again() -> None:
-    timers = BeatTimers(TERM, {"a": True}, 5.0, 100.0, 50.0)
+    timers = HeartbeatTimers(TERM, {"a": True}, 5.0, 100.0, 50.0)
     assert named(timers.due(55.0)) == {"a": "critical"}
     timers.sync({"a": True}, 61.0)
     assert named(timers.due(66.0)) == {"a": "critical"}
 
 
 def test_refused_flips_are_due_again() -> None:
-    timers = BeatTimers(TERM, {"dead": True, "back": False}, 5.0, 100.0, 50.0)
+    timers = HeartbeatTimers(TERM, {"dead": True, "back": False}, 5.0, 100.0, 50.0)
     timers.heard("back", 54.0)
     command = timers.due(55.0)
     assert named(command) == {"dead": "critical", "back": "passing"}
@@ -221,7 +221,7 @@ def test_refused_flips_are_due_again() -> None:
 
 
 def test_a_dead_node_is_taken_out_once_and_again_if_refused() -> None:
-    timers = BeatTimers(TERM, {"a": True, "b": False}, 5.0, 100.0, 50.0)
+    timers = HeartbeatTimers(TERM, {"a": True, "b": False}, 5.0, 100.0, 50.0)
     assert named(timers.due(55.0)) == {"a": "critical"}
     assert timers.reap(149.9) == []
     assert timers.reap(150.0) == [Deregister("b")]
@@ -232,13 +232,13 @@ def test_a_dead_node_is_taken_out_once_and_again_if_refused() -> None:
 
 
 def test_a_node_that_comes_back_is_not_taken_out() -> None:
-    timers = BeatTimers(TERM, {"a": False}, 5.0, 100.0, 50.0)
+    timers = HeartbeatTimers(TERM, {"a": False}, 5.0, 100.0, 50.0)
     timers.heard("a", 149.0)
     assert timers.reap(151.0) == []
 
 
 def test_a_node_that_is_registered_again_has_the_full_time_again() -> None:
-    timers = BeatTimers(TERM, {"a": False, "b": True}, 5.0, 100.0, 50.0)
+    timers = HeartbeatTimers(TERM, {"a": False, "b": True}, 5.0, 100.0, 50.0)
     timers.registered("a", 149.0)
     timers.registered("b", 149.0)
     timers.registered("unknown", 149.0)
@@ -247,7 +247,7 @@ def test_a_node_that_is_registered_again_has_the_full_time_again() -> None:
 
 
 def test_a_removed_node_is_forgotten() -> None:
-    timers = BeatTimers(TERM, {"a": True, "b": False}, 5.0, 100.0, 50.0)
+    timers = HeartbeatTimers(TERM, {"a": True, "b": False}, 5.0, 100.0, 50.0)
     timers.sync({}, 51.0)
     assert timers.due(60.0) is None
     assert timers.reap(200.0) == []
@@ -256,7 +256,7 @@ def test_a_removed_node_is_forgotten() -> None:
 
 def test_many_flips_are_told_in_portions() -> None:
     nodes = {f"n{number}": True for number in range(1500)}
-    timers = BeatTimers(TERM, dict(nodes), 5.0, 100.0, 50.0)
+    timers = HeartbeatTimers(TERM, dict(nodes), 5.0, 100.0, 50.0)
     first, second = timers.due(55.0), timers.due(55.0)
     assert first is not None
     assert second is not None

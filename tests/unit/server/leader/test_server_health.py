@@ -11,7 +11,7 @@ from coordd.messages.entry import CommandHeader, encode_command
 from coordd.messages.peer import RaftMessage
 from coordd.raft.events import AddServer, ChangeRequested, RemoveServers, ReplaceVoter
 from coordd.server.consensus.disk_space import without_space
-from coordd.server.leader.autopilot import DEAD_SECONDS, LEAST_SILENCE, REPLACED_SECONDS
+from coordd.server.leader.autopilot import DEAD_SECONDS, MIN_SILENCE, REPLACED_SECONDS
 from coordd.server.leader.server_health import HealthWatch
 from coordd.server.members.feature_levels import Levels
 from coordd.types import ServerId
@@ -23,8 +23,8 @@ from tests.unit.server.support import World, healthy, member
 class Cluster:
     """The leader's world with its watch. Servers in `silent` answer nothing."""
 
-    def __init__(self, folder: Path, servers: int, settings: Autopilot | None = None) -> None:
-        self.world = World(folder, servers)
+    def __init__(self, directory: Path, servers: int, settings: Autopilot | None = None) -> None:
+        self.world = World(directory, servers)
         self.world.lead()
         if settings is not None:
             self.world.node.propose(
@@ -88,14 +88,14 @@ def test_a_server_without_space_is_not_healthy_and_a_standby_takes_its_place(
     cluster = Cluster(tmp_path, 3)
     full, standby = cluster.world.peers[0], msgspec.structs.replace(member(sid("s4"), voter=False), standby=True)
     cluster.world.node.change(ChangeRequested(AddServer(standby)), cluster.world.now)
-    cluster.pass_time(LEAST_SILENCE + 10)
+    cluster.pass_time(MIN_SILENCE + 10)
 
     def answer(message: RaftMessage) -> RaftMessage | None:
         found = healthy(message)
         return without_space(found) if found is not None and message.receiver == full else found
 
     monkeypatch.setattr(support, "healthy", answer)
-    cluster.pass_time(LEAST_SILENCE)
+    cluster.pass_time(MIN_SILENCE)
     assert cluster.health() == [True, False, True, True]
     assert [one.text for one in cluster.watch.advice(cluster.world.now)] == [
         "s2 has had a full disk for 5 s: a standby takes its place after 10 s"

@@ -59,10 +59,10 @@ def test_no_token_takes_all_places() -> None:
 
 def test_what_is_not_yet_in_the_state_counts_too() -> None:
     shares: Shares[str] = Shares(16, "sessions")
-    for accessor, most in (("a", 4), ("b", 4), ("c", 4), ("d", 3)):
+    for accessor, maximum in (("a", 4), ("b", 4), ("c", 4), ("d", 3)):
         with pytest.raises(BusyError):
-            shares.take([f"{accessor}{number}" for number in range(most + 1)], accessor, 0)
-        shares.take([f"{accessor}{number}" for number in range(most)], accessor, 0)
+            shares.take([f"{accessor}{number}" for number in range(maximum + 1)], accessor, 0)
+        shares.take([f"{accessor}{number}" for number in range(maximum)], accessor, 0)
     with pytest.raises(BusyError, match="too many"):
         shares.take(["e"], "e", 0)
 

@@ -9,8 +9,8 @@ import pytest
 
 from coordd.messages.diagnosis import troubles_of
 from coordd.messages.peer import HeartbeatResponse
-from coordd.raft.output import Fact
-from coordd.server.runtime.metrics import Observed, log_event
+from coordd.raft.output import LogEvent
+from coordd.server.runtime.metrics import ServerMetrics, log_event
 from tests.unit.server.leader.test_server_health import Cluster
 from tests.unit.server.members.test_handshake import Log
 
@@ -21,8 +21,8 @@ def test_a_server_without_trouble_and_one_of_an_older_version_say_nothing() -> N
 
 
 def test_each_trouble_is_a_sentence() -> None:
-    figures = {"disk_full": True, "disk_lacks_bytes": 3 << 19, "clock_ahead_seconds": -90_000.0, "entries_forgotten": 7}
-    full, forgot, clock = troubles_of("s1", figures)
+    metrics = {"disk_full": True, "disk_lacks_bytes": 3 << 19, "clock_ahead_seconds": -90_000.0, "entries_forgotten": 7}
+    full, forgot, clock = troubles_of("s1", metrics)
     assert full == "s1: disk full, writes are refused there until 1.5 MiB more are free"
     assert "7 entries that it had acknowledged" in forgot
     assert clock == "s1: its clock is 25 h behind the others"
@@ -32,8 +32,8 @@ def test_each_trouble_is_a_sentence() -> None:
 
 
 def test_what_was_forgotten_before_this_start_stays_known() -> None:
-    observed = Observed()
-    observed.count(Fact("acknowledged entries are missing", {"missing": 7, "last": 3}))
+    observed = ServerMetrics()
+    observed.count(LogEvent("acknowledged entries are missing", {"missing": 7, "last": 3}))
     assert observed.entries_forgotten == 7
 
 
@@ -56,7 +56,7 @@ def test_the_leader_tells_of_its_own_troubles_and_of_others(tmp_path: Path) -> N
 
 
 def test_a_disk_is_slow_after_three_slow_writes_in_a_row() -> None:
-    observed = Observed()
+    observed = ServerMetrics()
     facts = [observed.written(seconds) for seconds in (0.7, 0.01, 0.7, 0.7, 0.7, 0.8, 0.01, 0.01)]
     assert [fact and fact.name for fact in facts] == [None] * 4 + ["disk is slow", None, "disk is quick again", None]
 

@@ -14,7 +14,7 @@ from coordd.messages.peer import Heartbeat, InstallSnapshot, PeerMessage, RaftMe
 from coordd.raft.output import SendSnapshot
 from coordd.server.maintenance import compaction
 from coordd.server.maintenance.compaction import Compaction
-from coordd.server.runtime.worker_thread import Helper
+from coordd.server.runtime.worker_thread import WorkerThread
 from coordd.server.settings import RaftSettings, StorageSettings
 from coordd.server.snapshots.transfer import Snapshots
 from coordd.storage.reserve import Reserve
@@ -85,7 +85,7 @@ class Sent:
             replace(
                 world.ports,
                 settings=replace(world.settings, raft=settings),
-                helper=cast(Any, room.bench),
+                worker=cast(Any, room.bench),
                 links=cast(Any, self),
                 writer=cast(Any, self),
             ),
@@ -313,9 +313,9 @@ def test_a_state_whose_file_has_no_room_to_grow_is_shortened_until_it_fits(
     node, calls, answers = room.world.node, [], [0, 0, 5000, 0]
     monkeypatch.setattr(compaction.vacuum, "shrink", lambda path: calls.append("shrink"))
 
-    def drop_end(path: object, least: int) -> int:
+    def drop_end(path: object, minimum: int) -> int:
         assert node.holding
-        calls.append(least)
+        calls.append(minimum)
         return answers.pop(0)
 
     monkeypatch.setattr(compaction.vacuum, "drop_end", drop_end)
@@ -380,11 +380,11 @@ def test_the_state_is_made_durable_before_it_outgrows_the_reserve(
     make_world: MakeWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """What its file lacks must fit on a disk that is full by then. Small values take several times their own size."""
-    monkeypatch.setattr(compaction, "_LEAST_OWED", 1000)
+    monkeypatch.setattr(compaction, "_MIN_OWED", 1000)
     world = make_world()
     world.lead()
     for size, checkpoints in ((10_000_000, 0), (100_000, 1)):
-        world.node.reserve = Reserve(world.folder, size)
+        world.node.reserve = Reserve(world.directory, size)
         world.node.reserve.renew(world.now)
         room = Room(world, compact_after_entries=10_000)
         room.write(15, size=1100)
@@ -400,7 +400,7 @@ def test_a_checkpoint_without_room_is_not_tried_and_the_log_goes_first(
     room.round()
     before = room.world.node.machine.applied
     room.write(60, size=5000)
-    reserve = room.world.node.reserve = Reserve(room.world.folder, 1000)  # given up already
+    reserve = room.world.node.reserve = Reserve(room.world.directory, 1000)  # given up already
     monkeypatch.setattr(reserve, "has_free", lambda size: size < 100_000)
     for _ in range(3):
         room.round()
@@ -658,7 +658,7 @@ def test_much_that_came_meanwhile_is_moved_beside_the_commits_too(room: Room, mo
     room.flusher.turn()
     assert room.compaction.checkpoints == 1
     room.write(60)
-    for _ in range(compaction._MOST_PASSES):
+    for _ in range(compaction._MAX_PASSES):
         room.turn()
         room.bench.turn()
         room.write(10)
@@ -730,7 +730,7 @@ def test_the_helper_gives_results_and_errors_back_on_the_loop() -> None:
     import threading
 
     woken = threading.Event()
-    helper = Helper("test", woken.set)
+    helper = WorkerThread("test", woken.set)
     told: list[object] = []
 
     def wait() -> None:

@@ -290,7 +290,7 @@ class Care:
                 world.ports,
                 settings=replace(world.settings, storage=StorageSettings(compare_every_entries=every)),
                 links=cast(Any, self),
-                helper=cast(Any, Bench()),
+                worker=cast(Any, Bench()),
                 flusher=cast(Any, Bench()),
             ),
             snapshots=lambda: [],

@@ -150,10 +150,10 @@ def test_versions_read_each_others_hellos() -> None:
 def test_rule_76_a_server_with_the_history_of_another_cluster_is_not_added(desk: Desk) -> None:
     for cluster in ("", "c1"):
         desk.levels.heard(key("s4"), hello(sid("s4"), cluster=cluster))
-        desk.levels.demand_of_newcomer(key("s4"))
+        desk.levels.require_of_newcomer(key("s4"))
     desk.levels.heard(key("s4"), hello(sid("s4"), cluster="c0"))
     with pytest.raises(ConflictError, match="s4 has the data of another cluster"):
-        desk.levels.demand_of_newcomer(key("s4"))
+        desk.levels.require_of_newcomer(key("s4"))
 
 
 def add(desk: Desk, supported: int | None) -> int:

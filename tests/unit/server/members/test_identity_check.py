@@ -28,13 +28,13 @@ OURS, OTHERS = generate(), generate()
 ME = make_server_id("alpha", "0" * 32)
 
 
-def settings(folder: Path = Path("/nowhere"), *, listed: str = OURS.public, cluster: str = "prod") -> ServerSettings:
+def settings(directory: Path = Path("/nowhere"), *, listed: str = OURS.public, cluster: str = "prod") -> ServerSettings:
     entry = ServerEntry(name="alpha", raft_address="127.0.0.1:1", client_address="127.0.0.1:2", public_key=listed)
     return ServerSettings(
         name="alpha",
         cluster_name=cluster,
-        data_dir=folder / "data",
-        key_file=folder / "key",
+        data_dir=directory / "data",
+        key_file=directory / "key",
         raft_address="127.0.0.1:1",
         client_address="127.0.0.1:2",
         servers=(entry,),

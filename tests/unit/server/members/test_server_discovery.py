@@ -60,7 +60,7 @@ class Line:
 class Room:
     """The discovery beside a real node (s1 of three), whose file lists s1, s2 and s8."""
 
-    def __init__(self, world: World, folder: Path, join: JoinSettings | None = None) -> None:
+    def __init__(self, world: World, directory: Path, join: JoinSettings | None = None) -> None:
         self.world = world
         self.cluster_id = "c1"
         self.followed = 0
@@ -72,7 +72,7 @@ class Room:
         )
         if world.node.configuration:
             self.roster.follow([world.node.configuration], [])
-        given = settings(folder, join=join)
+        given = settings(directory, join=join)
         around = ports(links=self, roster=self.roster, resolver=literal(), settings=given, log=self)
         self.discovery = ServerDiscovery(world.node, around, cast(Any, None))
 
@@ -118,8 +118,8 @@ MakeRoom = Callable[..., Room]
 
 @pytest.fixture
 def make_room(make_world: MakeWorld, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> MakeRoom:
-    def make(*, founded: bool = True, join: JoinSettings | None = None) -> Room:
-        room = Room(make_world(3, founded=founded), tmp_path, join)
+    def make(*, bootstrapped: bool = True, join: JoinSettings | None = None) -> Room:
+        room = Room(make_world(3, bootstrapped=bootstrapped), tmp_path, join)
         monkeypatch.setattr(Connection, "to_server", room.call)
         return room
 
@@ -173,8 +173,8 @@ def test_the_servers_of_the_own_file_are_asked_when_members_were_of_no_help(room
 
 
 def test_before_there_is_a_configuration_the_file_is_all_there_is(make_room: MakeRoom) -> None:
-    assert make_room(founded=False).round() == ["10.0.0.2:8311", "10.0.0.8:8311"]
-    assert make_room(founded=False, join=joining("10.0.0.7:8311", "s7")).round() == ["10.0.0.7:8311"]
+    assert make_room(bootstrapped=False).round() == ["10.0.0.2:8311", "10.0.0.8:8311"]
+    assert make_room(bootstrapped=False, join=joining("10.0.0.7:8311", "s7")).round() == ["10.0.0.7:8311"]
 
 
 def test_who_was_vouched_for_is_asked_too(room: Room) -> None:
@@ -263,7 +263,7 @@ def test_an_answer_that_is_no_list_changes_nothing(room: Room) -> None:
 
 
 def test_who_joins_lets_in_whom_the_member_names(make_room: MakeRoom) -> None:
-    room = make_room(founded=False, join=joining("10.0.0.7:8311", "s7"))
+    room = make_room(bootstrapped=False, join=joining("10.0.0.7:8311", "s7"))
     room.cluster_id = ""
     room.round()
     room.answer(servers(7, 8), by="s7")
@@ -273,7 +273,7 @@ def test_who_joins_lets_in_whom_the_member_names(make_room: MakeRoom) -> None:
 
 
 def test_joining_a_cluster_of_another_name_ends_with_both_names(make_room: MakeRoom) -> None:
-    room = make_room(founded=False, join=joining("10.0.0.7:8311", "s7"))
+    room = make_room(bootstrapped=False, join=joining("10.0.0.7:8311", "s7"))
     room.round()
     with pytest.raises(ConfigError, match=r"belongs to cluster other, cluster_name is test"):
         room.answer(servers(7, 8, name="other"), by="s7")
@@ -287,7 +287,7 @@ def test_a_member_is_not_ended_by_a_cluster_of_another_name(make_room: MakeRoom)
 
 
 def test_a_joining_server_says_that_nobody_answers(make_room: MakeRoom) -> None:
-    room = make_room(founded=False, join=joining("10.0.0.7:8310", "s7"))
+    room = make_room(bootstrapped=False, join=joining("10.0.0.7:8310", "s7"))
     for _ in range(5):
         room.round()
     assert [event for event, _ in room.said] == ["no answer from the server in [join]: is it its client address?"] * 2

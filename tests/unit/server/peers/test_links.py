@@ -17,11 +17,11 @@ from coordd.messages.peer import (
     SnapshotChunk,
     SnapshotCredit,
 )
-from coordd.server.peer_handler import PeerSide
+from coordd.server.peer_handler import PeerHandler
 from coordd.server.peers import links
 from coordd.server.peers.links import PeerLinks, own_hosts_in, seeds_in
 from coordd.server.peers.roster import Contact, Roster
-from coordd.server.runtime.metrics import Observed
+from coordd.server.runtime.metrics import ServerMetrics
 from coordd.storage.identity import Identity
 from coordd.types import Configuration, Member, ServerId, SnapshotMeta
 from tests.unit.server.builders import hello, key, literal, settings, sid
@@ -76,7 +76,7 @@ class Room:
     """Links over scripted sockets."""
 
     def __init__(self) -> None:
-        self.sockets, self.gate, self.observed = Sockets(), Gate(), Observed()
+        self.sockets, self.gate, self.observed = Sockets(), Gate(), ServerMetrics()
         listed = [Contact(f"s{n}", f"s{n}:1", f"s{n}:2", key(f"s{n}")) for n in (1, 2, 3)]
         self.roster = Roster(key("s1"), listed)
         self.said = cast(Any, Heard())
@@ -102,7 +102,7 @@ def room() -> Room:
     return Room()
 
 
-def beat(sender: ServerId, receiver: ServerId = ONE, term: int = 1) -> Heartbeat:
+def heartbeat(sender: ServerId, receiver: ServerId = ONE, term: int = 1) -> Heartbeat:
     return Heartbeat(term, sender, receiver, 1, 0, 1)
 
 
@@ -117,19 +117,19 @@ def test_who_is_let_in_is_whom_the_roster_names(room: Room) -> None:
 
 def test_messages_go_to_the_key_of_their_receiver_in_the_clusters_name(room: Room) -> None:
     room.found(ONE, TWO, THREE)
-    assert room.links.send(beat(ONE, TWO))
-    assert not room.links.send(beat(ONE, FOUR))
+    assert room.links.send(heartbeat(ONE, TWO))
+    assert not room.links.send(heartbeat(ONE, FOUR))
     assert not room.links.send(hello(ONE))
-    assert room.sockets.sent == [(ServerId(key("s2")), encode_peer("c1", beat(ONE, TWO)), False)]
+    assert room.sockets.sent == [(ServerId(key("s2")), encode_peer("c1", heartbeat(ONE, TWO)), False)]
     room.sockets.full = True
-    assert not room.links.send(beat(ONE, TWO))
+    assert not room.links.send(heartbeat(ONE, TWO))
 
 
 def test_pieces_of_snapshots_have_a_connection_of_their_own(room: Room) -> None:
     room.found(ONE, TWO)
     for message in (SnapshotChunk(1, ONE, TWO, 1, META, 0, b"x"), SnapshotCredit(1, ONE, TWO, 1, "d", 0, 1)):
         room.links.send(message)
-    room.links.send(beat(ONE, TWO))
+    room.links.send(heartbeat(ONE, TWO))
     assert [bulk for _, _, bulk in room.sockets.sent] == [True, True, False]
 
 
@@ -192,11 +192,11 @@ def test_a_hello_names_no_cluster_on_its_envelope(room: Room) -> None:
 @pytest.mark.parametrize(
     ("from_key", "message", "believed"),
     [
-        ("s2", beat(TWO), True),
-        ("s3", beat(TWO), False),
-        ("s2", beat(sid("s2", 2)), False),
-        ("s4", beat(FOUR), False),
-        ("s2", beat(FOUR), False),
+        ("s2", heartbeat(TWO), True),
+        ("s3", heartbeat(TWO), False),
+        ("s2", heartbeat(sid("s2", 2)), False),
+        ("s4", heartbeat(FOUR), False),
+        ("s2", heartbeat(FOUR), False),
         ("s2", Beats(TWO, ONE, ("n",)), True),
         ("s3", Beats(TWO, ONE, ("n",)), False),
         ("s3", SnapshotChunk(1, TWO, ONE, 1, META, 0, b"x"), False),
@@ -219,8 +219,8 @@ def test_what_claims_to_be_somebody_elses_is_dropped_and_counted(
 def test_unreadable_messages_are_dropped_and_counted_and_do_not_hide_others(room: Room) -> None:
     room.found(ONE, TWO)
     room.sockets.incoming.append((key("s2"), b"garbage"))
-    room.put_in("s2", beat(TWO))
-    assert room.taken() == [beat(TWO)]
+    room.put_in("s2", heartbeat(TWO))
+    assert room.taken() == [heartbeat(TWO)]
     assert room.observed.dropped == 1
 
 
@@ -238,18 +238,18 @@ class Heard:
         return lambda *arguments, **given: self.calls.append((name, arguments[0] if arguments else given))
 
 
-def side(room: Room) -> tuple[PeerSide, Heard]:
+def side(room: Room) -> tuple[PeerHandler, Heard]:
     heard = cast(Any, Heard())
     around = ports(me=ONE, links=room.links, roster=room.roster, observed=room.observed, log=heard)
     parts = cast(Any, SimpleNamespace(node=heard, snapshots=heard, care=heard, beats=heard))
-    return PeerSide(parts, around, heard, heard, heard), heard
+    return PeerHandler(parts, around, heard, heard, heard), heard
 
 
 def test_each_message_goes_where_it_belongs(room: Room) -> None:
     room.found(ONE, TWO, THREE)
     peers, heard = side(room)
     messages: dict[str, PeerMessage] = {
-        "receive": beat(TWO),
+        "receive": heartbeat(TWO),
         "taken": Beats(TWO, ONE, ("n",)),
         "chunk": SnapshotChunk(1, TWO, ONE, 1, META, 0, b"x"),
         "credited": SnapshotCredit(1, TWO, ONE, 1, "d", 0, 1),
@@ -282,12 +282,14 @@ def test_rule_60_a_message_is_heard_when_it_is_here_not_when_the_loop_began_to_l
 
     monkeypatch.setattr(room.sockets, "receive", late)
     monkeypatch.setattr(peers, "_take", lambda key, cluster, message, now: times.append(now))
-    room.put_in("s2", beat(TWO))
+    room.put_in("s2", heartbeat(TWO))
     peers.take_in(lambda: clock[0])
     assert times == [9.0]
 
 
-@pytest.mark.parametrize(("message", "cluster"), [(beat(TWO, sid("s1", 2)), "c1"), (beat(TWO), "c2"), (beat(TWO), "")])
+@pytest.mark.parametrize(
+    ("message", "cluster"), [(heartbeat(TWO, sid("s1", 2)), "c1"), (heartbeat(TWO), "c2"), (heartbeat(TWO), "")]
+)
 def test_messages_for_another_life_or_cluster_reach_nobody_and_are_told_once(
     room: Room, message: Heartbeat, cluster: str
 ) -> None:
@@ -302,22 +304,22 @@ def test_messages_for_another_life_or_cluster_reach_nobody_and_are_told_once(
 
 def test_before_it_has_a_cluster_a_server_follows_a_listed_one_that_means_it(room: Room) -> None:
     peers, heard = side(room)
-    room.put_in("s2", beat(TWO, sid("s1", 9)), "old")  # meant for what this server was before its disk was wiped
+    room.put_in("s2", heartbeat(TWO, sid("s1", 9)), "old")  # meant for what this server was before its disk was wiped
     peers.take_in(lambda: 1.0)
     assert room.links.cluster_id == ""
-    room.put_in("s2", beat(TWO), "c1")
+    room.put_in("s2", heartbeat(TWO), "c1")
     peers.take_in(lambda: 1.0)
     assert room.links.cluster_id == "c1"
-    assert heard.calls[-1] == ("receive", beat(TWO))
+    assert heard.calls[-1] == ("receive", heartbeat(TWO))
 
 
 def test_rule_77_an_empty_server_votes_for_nobody_before_a_leader_has_spoken(room: Room) -> None:
     """Nor afterwards, until it has a configuration: it might have promised itself to the founder of another cluster."""
     peers, heard = side(room)
-    for message in (RequestVote(2, TWO, ONE, 1, 1), beat(TWO), RequestVote(2, TWO, ONE, 1, 1)):
+    for message in (RequestVote(2, TWO, ONE, 1, 1), heartbeat(TWO), RequestVote(2, TWO, ONE, 1, 1)):
         room.put_in("s2", message)
         peers.take_in(lambda: 1.0)
-    assert heard.calls == [("receive", beat(TWO))]
+    assert heard.calls == [("receive", heartbeat(TWO))]
     assert room.observed.dropped == 2
     heard.identity = Identity(
         "s1", "1", cluster_id="c1"

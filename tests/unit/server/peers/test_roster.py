@@ -5,7 +5,7 @@ import itertools
 import msgspec
 import pytest
 
-from coordd.server.peers.roster import MOST_VOUCHED, Contact, Roster
+from coordd.server.peers.roster import MAX_VOUCHED, Contact, Roster
 from coordd.types import Configuration, Member, ServerId
 from tests.unit.server.builders import key, sid
 
@@ -29,7 +29,7 @@ def unfounded() -> Roster:
     return Roster(key("s1"), [contact("s1"), contact("s2"), contact("s3")])
 
 
-def founded() -> Roster:
+def bootstrapped() -> Roster:
     roster = unfounded()
     roster.follow([configuration(ONE, TWO, THREE)], [])
     return roster
@@ -37,7 +37,7 @@ def founded() -> Roster:
 
 @pytest.fixture
 def roster() -> Roster:
-    return founded()
+    return bootstrapped()
 
 
 def test_before_there_is_a_cluster_the_list_decides() -> None:
@@ -51,7 +51,7 @@ def test_before_there_is_a_cluster_the_list_decides() -> None:
 
 
 def test_a_hello_is_believed_under_the_name_that_belongs_to_the_key() -> None:
-    for roster in (unfounded(), founded()):
+    for roster in (unfounded(), bootstrapped()):
         assert roster.believes_hello(TWO, key("s2"))
         assert roster.believes_hello(sid("s2", 99), key("s2"))
         assert not roster.believes_hello(TWO, key("s3"))
@@ -206,7 +206,7 @@ def test_nobody_vouches_a_member_of_the_own_configuration_away(roster: Roster) -
 def test_of_two_who_vouch_the_newer_configuration_has_the_address() -> None:
     old, new = member(FOUR), Member(FOUR, "new:1", "new:2", key("s4"), True)
     for first, second in (((old, 5), (new, 9)), ((new, 9), (old, 5))):
-        roster = founded()
+        roster = bootstrapped()
         for told, index in (first, second):
             roster.vouch([told, member(sid("s5", index))], index)
         assert roster.contacts()[key("s4")] == "new:1"
@@ -217,7 +217,7 @@ def test_of_two_who_vouch_the_newer_configuration_has_the_address() -> None:
 def test_however_many_are_vouched_for_the_last_are_let_in(roster: Roster) -> None:
     for life in range(1, 1000):
         roster.vouch([member(sid("s5", life))], life)
-    assert len(roster.vouched) == MOST_VOUCHED
+    assert len(roster.vouched) == MAX_VOUCHED
     assert roster.believes(sid("s5", 999), key("s5"))
 
 

@@ -63,7 +63,7 @@ from coordd.messages.lock import GetLockGraph, ListSessionLocks, LostLock, Wante
 from coordd.messages.peer import AppendEntries, ReadIndexRequest, ReadIndexResponse
 from coordd.messages.timeline import BringPast, ListTimeline, NoteLeader
 from coordd.messages.usage import GetUsage
-from coordd.messages.value_count import MOST_VALUES
+from coordd.messages.value_count import MAX_VALUES
 from coordd.server.requests.writes import RESET_FILE
 from coordd.state.locks.sessions import SessionAlive
 from coordd.types import LogSlice
@@ -144,7 +144,7 @@ def code(body: ReplyBody) -> str:
     return body.code if isinstance(body, Error) else type(body).__name__
 
 
-ELSEWHERE = (ServerElsewhere("10.2.0.1:8311", key("s1")),)
+REMOTE = (ServerElsewhere("10.2.0.1:8311", key("s1")),)
 COMMANDS: dict[type, c.Command] = {
     type(command): command
     for command in (
@@ -198,8 +198,8 @@ COMMANDS: dict[type, c.Command] = {
         keyspace.SetHistory(),
         keyspace.CompactHistory(1),
         InviteDatacenter(bytes(32), 1 << 62),
-        JoinDatacenter("dc2", "c2", ELSEWHERE, "dc1"),
-        RenewDatacenter("dc2", "c2", ELSEWHERE),
+        JoinDatacenter("dc2", "c2", REMOTE, "dc1"),
+        RenewDatacenter("dc2", "c2", REMOTE),
         LeaveDatacenter("dc2"),
         mirror.FollowKeys("other/", "dc2"),
         mirror.PromoteKeys("other/"),
@@ -212,7 +212,7 @@ COMMANDS: dict[type, c.Command] = {
         groups.AddGroup("metrics", "dc1", "a secret of the group"),
         groups.RemoveGroup("metrics"),
         groups.MoveKeys("other/", "metrics"),
-        groups.BelongTo("main", "c1", ELSEWHERE, "metrics", "token"),
+        groups.BelongTo("main", "c1", REMOTE, "metrics", "token"),
         groups.EndMove("other/"),
     )
 }
@@ -759,7 +759,7 @@ def test_a_request_with_very_many_values_is_refused_before_it_is_decoded(
     desk.mailbox.frames.append((b"c", msgspec.msgpack.encode([1, 77, "", 1000, body])))
     desk.run()
     answer = expect(Error, *desk.told.to(77))
-    assert (answer.code, f"more than {MOST_VALUES} values" in answer.text) == ("invalid", True)
+    assert (answer.code, f"more than {MAX_VALUES} values" in answer.text) == ("invalid", True)
 
 
 @pytest.mark.parametrize(
@@ -956,7 +956,7 @@ def test_a_server_that_is_cut_off_sends_its_subscribers_away(desk: Desk) -> None
 
 
 def test_only_a_server_that_never_had_a_state_refuses_subscriptions(make_desk: MakeDesk) -> None:
-    joining = make_desk(founded=False)
+    joining = make_desk(bootstrapped=False)
     assert code(joining.answer(Subscribe(1, q.KvGet("a")))) == "no-leader"
     cut_off = make_desk()
     cut_off.world.depose()
@@ -1066,12 +1066,14 @@ def test_beats_go_on_to_the_leader_and_are_not_kept_for_a_later_one(desk: Desk) 
     desk.world.depose(5)
     desk.run()
     desk.relay.turn()
-    assert desk.beats == []
+    assert desk.heartbeats == []
     for node in ("n2", "n1", "n2"):
         assert isinstance(desk.answer(AgentBeat(node)), BeatTaken)
     desk.relay.turn()
     desk.relay.turn()
-    assert [(beats.receiver, beats.nodes) for beats in desk.beats] == [(desk.world.peers[0], ("n1", "n2"))]
+    assert [(heartbeats.receiver, heartbeats.nodes) for heartbeats in desk.heartbeats] == [
+        (desk.world.peers[0], ("n1", "n2"))
+    ]
 
 
 def test_beats_that_reach_no_leader_are_refused(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -1188,7 +1190,7 @@ def test_a_token_is_gone_when_its_time_is_over(guarded: Desk) -> None:
 
 
 def test_a_second_bootstrap_needs_the_index_in_a_file_on_the_leaders_host(guarded: Desk) -> None:
-    file = guarded.world.folder / RESET_FILE
+    file = guarded.world.directory / RESET_FILE
     index = guarded.world.node.machine._rows.acl_enabled
     again = write(acl.AclStart("again", hashed("again"), reset=index))
 

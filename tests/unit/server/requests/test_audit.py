@@ -16,7 +16,7 @@ from coordd.messages import query as q
 from coordd.messages.archive import FollowLog
 from coordd.messages.client import Read, RemoveServersRequest
 from coordd.messages.codec import elsewhere
-from coordd.processes.audit_file import AuditFile, AuditSettings, demand_writable, open_audit
+from coordd.processes.audit_file import AuditFile, AuditSettings, open_audit, require_writable
 from coordd.server.requests.audit import Audit
 from tests.unit.server.builders import write
 from tests.unit.server.conftest import MakeDesk
@@ -189,11 +189,11 @@ def test_a_check_refuses_the_files_that_a_start_would(tmp_path: Path) -> None:
     (tmp_path / "astray").symlink_to("missing/audit.log")
     (tmp_path / "ahead").symlink_to("folder/audit.log")
     for name in ("file/audit.log", "folder", "loop", "astray", "missing/audit.log", "n" * 300):
-        for judge in (demand_writable, open_audit):
+        for judge in (require_writable, open_audit):
             with pytest.raises(ConfigError, match=rf"audit\.file {tmp_path / name} can't be written"):
                 judge(AuditSettings(file=tmp_path / name))
     for name in ("file", "new", "ahead"):
-        demand_writable(AuditSettings(file=tmp_path / name))
+        require_writable(AuditSettings(file=tmp_path / name))
     assert not (tmp_path / "new").exists()
 
 

@@ -23,7 +23,7 @@ def desk(make_desk: MakeDesk) -> Desk:
     return desk
 
 
-def portion(body: ReplyBody) -> StatePortion:
+def chunk(body: ReplyBody) -> StatePortion:
     assert isinstance(body, StatePortion), body
     return body
 
@@ -33,21 +33,21 @@ def code(body: ReplyBody) -> str:
 
 
 def test_portions_come_in_order_and_the_last_one_again(desk: Desk) -> None:
-    first = portion(desk.answer(SaveRequest()))
+    first = chunk(desk.answer(SaveRequest()))
     assert first.info.index == desk.world.node.machine.applied
-    second = portion(desk.answer(SaveRequest(first.save, 1)))
-    assert portion(desk.answer(SaveRequest(first.save, 1))) == second
+    second = chunk(desk.answer(SaveRequest(first.save, 1)))
+    assert chunk(desk.answer(SaveRequest(first.save, 1))) == second
     assert second.data not in (b"", first.data)
     assert code(desk.answer(SaveRequest(first.save, 3))) == "not-found"
     number = 2
-    while portion(desk.answer(SaveRequest(first.save, number))).data:
+    while chunk(desk.answer(SaveRequest(first.save, number))).data:
         number += 1
     assert number < 10
 
 
 def test_there_are_few_at_once(desk: Desk) -> None:
     for _ in range(MOST):
-        portion(desk.answer(SaveRequest()))
+        chunk(desk.answer(SaveRequest()))
     assert code(desk.answer(SaveRequest())) == "busy"
     desk.world.now += IDLE_SECONDS + 1
     desk.side.tick(desk.now)
@@ -55,9 +55,9 @@ def test_there_are_few_at_once(desk: Desk) -> None:
 
 
 def test_none_lasts_for_ever(desk: Desk) -> None:
-    save = portion(desk.answer(SaveRequest(stale=True))).save
+    save = chunk(desk.answer(SaveRequest(stale=True))).save
     for _ in range(int(LONGEST_SECONDS / IDLE_SECONDS) + 1):
-        assert portion(desk.answer(SaveRequest(save)))
+        assert chunk(desk.answer(SaveRequest(save)))
         desk.world.now += IDLE_SECONDS
         desk.side.tick(desk.now)
     assert code(desk.answer(SaveRequest(save))) == "not-found"
@@ -69,7 +69,7 @@ def test_only_a_leader_gives_out_what_is_surely_current(make_desk: MakeDesk) -> 
     desk.world.depose()
     desk.run()
     assert code(desk.answer(SaveRequest())) == "not-leader"
-    assert portion(desk.answer(SaveRequest(stale=True))).data
+    assert chunk(desk.answer(SaveRequest(stale=True))).data
 
 
 def test_on_a_full_disk_only_a_state_that_may_be_older_is_given_out(
@@ -82,8 +82,8 @@ def test_on_a_full_disk_only_a_state_that_may_be_older_is_given_out(
 
     monkeypatch.setattr(machine, "commit", Mock(side_effect=DiskFullError("no space left")))
     assert code(desk.answer(SaveRequest())) == "busy"
-    assert portion(desk.answer(SaveRequest(stale=True))).info.index == committed < machine.applied
+    assert chunk(desk.answer(SaveRequest(stale=True))).info.index == committed < machine.applied
     monkeypatch.undo()
     desk.world.node.holding = True  # the write-ahead log is being moved, and nobody may write
     assert code(desk.answer(SaveRequest())) == "busy"
-    assert portion(desk.answer(SaveRequest(stale=True))).info.index == committed
+    assert chunk(desk.answer(SaveRequest(stale=True))).info.index == committed

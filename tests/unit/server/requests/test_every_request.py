@@ -13,7 +13,7 @@ from coordd.messages import client as wire
 from coordd.messages.command import AclBootstrap, Command, KvPut, RaiseFeatureLevel, encode
 from coordd.messages.levels import SUPPORTED
 from coordd.messages.query import KvGet
-from coordd.raft.output import Fact
+from coordd.raft.output import LogEvent
 from tests.support.odd import of_type
 from tests.unit.server.builders import write
 from tests.unit.server.support import Desk, until
@@ -31,11 +31,11 @@ REQUESTS = st.tuples(WRITES | st.one_of(OTHERS), st.sampled_from([ROOT, ROOT, ""
 @settings(suppress_health_check=list(HealthCheck), database=None)
 @given(requests=st.lists(REQUESTS, min_size=5, max_size=30), secured=st.booleans())
 def test_no_request_fails_a_server(requests: list[tuple[Any, str]], secured: bool) -> None:
-    with TemporaryDirectory() as folder:
-        desk = Desk(Path(folder), 1)
+    with TemporaryDirectory() as directory:
+        desk = Desk(Path(directory), 1)
         desk.lead()
         until(desk, lambda: desk.world.node.machine.feature_level == SUPPORTED)
-        facts: list[Fact] = []
+        facts: list[LogEvent] = []
         desk.world.node.on_fact = facts.append
         if secured:
             desk.write(AclBootstrap("root", sha256(ROOT.encode()).digest()))

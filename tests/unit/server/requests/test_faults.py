@@ -24,7 +24,7 @@ from coordd.messages.event import FireEvent
 from coordd.messages.keyspace import LEASE
 from coordd.messages.prepared_query import FindPreparedQuery, PreparedQuery, PutPreparedQuery
 from coordd.messages.query import KvGet
-from coordd.raft.output import Fact
+from coordd.raft.output import LogEvent
 from coordd.server.rpc import validation
 from coordd.services.service import SERVICE
 from coordd.settings.config import Setting
@@ -42,7 +42,7 @@ def broken(*given: object) -> None:
 
 
 def test_a_request_that_raises_is_answered_counted_and_told_once(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
-    facts: list[Fact] = []
+    facts: list[LogEvent] = []
     desk.world.node.on_fact = facts.append
     waits = desk.ask(Read(KvGet("k"), index=desk.world.node.machine.applied, wait_ms=5000))
     with monkeypatch.context() as patch:
@@ -138,7 +138,7 @@ def test_a_leader_keeps_to_the_bounds_of_a_field_but_lets_agents_tell_what_they_
 
 def test_a_bad_pattern_in_the_log_ends_no_server_that_meets_it(upgraded: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
     """An earlier version has let it in."""
-    monkeypatch.setattr("coordd.server.rpc.validation.demand_readable", lambda command: None)
+    monkeypatch.setattr("coordd.server.rpc.validation.require_readable", lambda command: None)
     query = PreparedQuery("web", name="team-", template=True, regexp=DEEP)
     written = expect(Written, upgraded.answer(builders.write(PutPreparedQuery("t", query))))
     assert isinstance(written.result, Done)

@@ -37,7 +37,7 @@ from coordd.messages.peer import StateWanted
 from coordd.messages.query import Keys
 from coordd.server.requests.client_handler import ClientAnswers
 from coordd.server.rpc.replies import Waiter
-from coordd.server.runtime.metrics import Observed
+from coordd.server.runtime.metrics import ServerMetrics
 from tests.unit.server.builders import expect, sid
 from tests.unit.server.support import Desk
 
@@ -125,7 +125,7 @@ class Socket:
 
 def test_an_answer_too_large_for_a_frame_becomes_an_error() -> None:
     socket = Socket()
-    answers = ClientAnswers(socket, Observed())  # type: ignore[arg-type]
+    answers = ClientAnswers(socket, ServerMetrics())  # type: ignore[arg-type]
     assert answers.answer(Waiter(b"c", 7, 1.0), Info({"text": "x" * (MAX_FRAME_BYTES + 1)}))
     reply = read_reply(socket.frames[0])
     assert isinstance(reply.body, Error)
@@ -135,7 +135,7 @@ def test_an_answer_too_large_for_a_frame_becomes_an_error() -> None:
 def test_a_read_whose_answer_finds_no_room_may_be_tried_again() -> None:
     """Its client would wait in vain. To a subscriber an error is the end: a view waits for room."""
     socket = Socket(room=1000)
-    answers = ClientAnswers(socket, Observed())  # type: ignore[arg-type]
+    answers = ClientAnswers(socket, ServerMetrics())  # type: ignore[arg-type]
     keys = Keys(("k" * 1001,))
     assert not answers.answer(Waiter(b"c", 7, 1.0), View(1, 1, 0, keys))
     assert socket.frames == []

@@ -13,7 +13,7 @@ from tests.unit.server.builders import expect, write
 from tests.unit.server.conftest import MakeDesk
 from tests.unit.server.support import Desk, until
 
-PORTION = 5
+CHUNK = 5
 
 
 @pytest.fixture
@@ -21,7 +21,7 @@ def desk(make_desk: MakeDesk) -> Desk:
     desk = make_desk(servers=1)
     until(desk, lambda: desk.world.node.machine.feature_level == SUPPORTED)
     rows = desk.world.node.machine._rows
-    rows.limits = msgspec.structs.replace(rows.limits, portion=PORTION)
+    rows.limits = msgspec.structs.replace(rows.limits, portion=CHUNK)
     return desk
 
 

@@ -63,10 +63,10 @@ def names(desk: Desk) -> list[str]:
 
 
 def test_founding_waits_for_the_others_and_names_who_is_missing(make_desk: MakeDesk) -> None:
-    desk = make_desk(founded=False)
+    desk = make_desk(bootstrapped=False)
     desk.operator.awaited = lambda: ["s2", "s3"]
     number = desk.ask(BootstrapRequest(), budget_ms=1_000)
-    assert desk.operator.founding_asked
+    assert desk.operator.bootstrap_asked
     desk.pass_time(1.1)
     (body,) = desk.told.to(number)
     assert code(body) == "outcome-unknown"
@@ -74,10 +74,10 @@ def test_founding_waits_for_the_others_and_names_who_is_missing(make_desk: MakeD
 
 
 def test_the_end_of_founding_is_told_to_all_who_asked(make_desk: MakeDesk) -> None:
-    desk = make_desk(founded=False)
+    desk = make_desk(bootstrapped=False)
     first, second = desk.ask(BootstrapRequest()), desk.ask(BootstrapRequest())
-    desk.operator.founded()
-    assert not desk.operator.founding_asked
+    desk.operator.bootstrapped()
+    assert not desk.operator.bootstrap_asked
     assert [code(body) for number in (first, second) for body in desk.told.to(number)] == ["Ok", "Ok"]
 
 
@@ -86,13 +86,13 @@ def test_a_second_founding_is_refused(make_desk: MakeDesk) -> None:
 
 
 def test_who_is_to_join_does_not_found(make_desk: MakeDesk) -> None:
-    desk = make_desk(founded=False)
+    desk = make_desk(bootstrapped=False)
     desk.roster._listed = {}
     assert "[join]" in text(desk.answer(BootstrapRequest()))
 
 
 def test_before_founding_the_list_is_that_of_the_file(make_desk: MakeDesk) -> None:
-    desk = make_desk(founded=False)
+    desk = make_desk(bootstrapped=False)
     assert names(desk) == ["s1", "s2", "s3"]
     desk.roster.vouch([member(sid("s7"))], 9)  # of use to clients of a server that waits to join
     assert names(desk) == ["s7"]
@@ -464,7 +464,7 @@ def test_a_follower_names_the_leader_and_a_fresh_leader_asks_for_patience(desk: 
 
 
 def test_the_number_of_requests_that_wait_is_bounded(make_desk: MakeDesk) -> None:
-    desk = make_desk(founded=False)
+    desk = make_desk(bootstrapped=False)
     numbers = [desk.ask(BootstrapRequest()) for _ in range(65)]
     assert [code(body) for body in desk.told.to(numbers[64])] == ["busy"]
     assert all(desk.told.to(number) == [] for number in numbers[:64])

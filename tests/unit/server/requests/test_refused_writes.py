@@ -9,7 +9,7 @@ from coordd.messages.datacenter import JoinDatacenter
 from coordd.server.leader.token_quotas import Shares
 from tests.unit.server.builders import expect, write
 from tests.unit.server.conftest import MakeDesk
-from tests.unit.server.requests.test_api import ELSEWHERE, ROOT, USER, code, hashed, secured
+from tests.unit.server.requests.test_api import REMOTE, ROOT, USER, code, hashed, secured
 from tests.unit.server.support import Desk
 
 CLIENT = 77
@@ -17,7 +17,7 @@ REFUSED = (
     c.AclBootstrap("again", bytes(32)),
     acl.AclStart("again", bytes(32)),
     acl.AclEnrol("agent", bytes(32), "n9"),
-    JoinDatacenter("dc2", "c2", ELSEWHERE, "dc1", secret=b"wrong"),
+    JoinDatacenter("dc2", "c2", REMOTE, "dc1", secret=b"wrong"),
 )
 
 
@@ -77,7 +77,7 @@ def test_invalid_bootstrap_is_not_logged_before_the_first_valid_one(upgraded: De
     [
         c.AclBootstrap("x" * 1_000_000, bytes(32)),
         acl.AclEnrol("agent", bytes(1_000_000), "n9"),
-        JoinDatacenter("dc2", "c2", ELSEWHERE, "dc1", secret=b"invited", shown_hash=bytes(1_000_000)),
+        JoinDatacenter("dc2", "c2", REMOTE, "dc1", secret=b"invited", shown_hash=bytes(1_000_000)),
     ],
     ids=name,
 )

@@ -305,7 +305,7 @@ def test_one_connection_takes_its_share_and_several_take_all() -> None:
 
 def test_a_share_follows_the_limit_when_that_changes() -> None:
     w = watches(limit=4)
-    w.places.most = 8
+    w.places.maximum = 8
     block(w, 1, KvGet("a"))
     block(w, 2, KvGet("a"))
     with pytest.raises(BusyError, match="over this connection"):

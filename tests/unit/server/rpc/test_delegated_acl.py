@@ -14,7 +14,7 @@ from coordd.messages.groups import AddGroup
 from coordd.messages.keyspace import SetHistory
 from coordd.messages.mirror import CopiedTo, ReadCopy
 from coordd.messages.query import KvGet, KvList, ResolveToken, TokenRules
-from coordd.server.rpc.delegated_acl import KEPT_SECONDS, ToldRights
+from coordd.server.rpc.delegated_acl import KEPT_SECONDS, DelegatedAcl
 from coordd.transport.pipe import Pipe
 from tests.unit.server.builders import expect, write
 from tests.unit.server.conftest import MakeDesk
@@ -33,7 +33,7 @@ class Host:
         first = JoinDatacenter("main", "c2", (ServerElsewhere("10.0.0.1:8311", "k" * 40),), "metrics", "s" * 64)
         assert isinstance(group.answer(write(first)), Written)
         self.pipe, theirs = map(Pipe, socket.socketpair())
-        self.told = group.side.reads.authority.told = ToldRights(theirs, group.clock)
+        self.told = group.side.reads.authority.told = DelegatedAcl(theirs, group.clock)
         self.answers = True
         """Whether the first cluster's server does."""
         self.asked: list[str] = []
@@ -44,7 +44,7 @@ class Host:
             for frame in self.pipe.receive() if self.answers else ():
                 request = decode_request(frame)
                 self.asked.append(request.token)
-                self.parent.side.tell_rights(request, partial(self._say, request.id), self.parent.now)
+                self.parent.side.tell_permissions(request, partial(self._say, request.id), self.parent.now)
             self.parent.run()
             self.told.take_in()
             self.group.run()
@@ -143,7 +143,7 @@ def test_a_deleted_token_ends_within_seconds_whatever_others_do(host: Host) -> N
 
 
 def test_strangers_take_no_room_from_others(host: Host) -> None:
-    host.told._places.most = 64 * 1024
+    host.told._places.maximum = 64 * 1024
     host.answers = False
     strange = [host.begin(PUT, f"invented {number}", b"stranger") for number in range(100)]
     assert [code for number in strange for code in host.codes(number)] == ["busy"] * 96

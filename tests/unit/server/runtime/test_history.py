@@ -4,7 +4,7 @@ from pathlib import Path
 
 from coordd.messages.client import Info, InfoRequest
 from coordd.messages.metrics_history import Sample
-from coordd.server.requests.status import MOST_SAMPLES, SAMPLE_SECONDS, History
+from coordd.server.requests.status import MAX_SAMPLES, SAMPLE_SECONDS, History
 from tests.unit.server.support import Desk, World
 
 
@@ -18,9 +18,9 @@ def test_a_sample_every_some_seconds_and_no_more_than_so_many(tmp_path: Path) ->
     assert history.told(world.now + 11) == tuple(
         Sample(age, log.last, term, 1.5, 4.0) for age in (11_000, 6_000, 1_000)
     )
-    for number in range(2 * MOST_SAMPLES):
+    for number in range(2 * MAX_SAMPLES):
         history.turn(world.now + 10 + number * SAMPLE_SECONDS)
-    assert len(history.told(world.now)) == MOST_SAMPLES
+    assert len(history.told(world.now)) == MAX_SAMPLES
 
 
 def test_a_server_that_catches_up_takes_no_samples(tmp_path: Path) -> None:

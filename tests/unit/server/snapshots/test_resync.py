@@ -124,7 +124,7 @@ def test_a_full_disk_that_a_new_state_met_is_over_with_it(make_world: MakeWorld,
 
 def test_the_reserve_is_given_up_for_a_new_state_that_can_not_be_opened(follower: World) -> None:
     meta, content = snapshot_of(follower)
-    follower.node.reserve = Reserve(follower.folder, 4096)
+    follower.node.reserve = Reserve(follower.directory, 4096)
     follower.node.renew_reserve(follower.now)
     follower.node.lose_state("a flipped bit", follower.now)
     follower.shelf.slow = True
@@ -147,7 +147,7 @@ def forget(world: World, log: dict[Path, bytes]) -> None:
 
 
 def log_of(world: World) -> dict[Path, bytes]:
-    return {path: path.read_bytes() for path in world.folder.glob("raft.db*")}
+    return {path: path.read_bytes() for path in world.directory.glob("raft.db*")}
 
 
 def test_rule_50_after_a_snapshot_older_than_the_own_state_nothing_is_applied_that_is_not_durable(
@@ -280,7 +280,7 @@ def test_a_leader_hands_over_and_sends_no_state(make_world: MakeWorld) -> None:
 def test_nobody_is_let_in_without_a_state_to_judge_in(follower: World) -> None:
     follower.node.lose_state("a flipped bit", follower.now)
     with pytest.raises(NoLeaderError, match="damaged"):
-        Authority(follower.node, None).demand("", KvGet("k0"))
+        Authority(follower.node, None).require("", KvGet("k0"))
 
 
 def test_a_client_is_sent_elsewhere(tmp_path_factory: pytest.TempPathFactory) -> None:
@@ -302,7 +302,7 @@ def test_a_subscriber_is_not_taken_back_with_the_state(tmp_path: Path) -> None:
     world.close()
     for path, log in early.items():
         path.write_bytes(log)
-    desk = Desk(tmp_path, 3, founded=False)
+    desk = Desk(tmp_path, 3, bootstrapped=False)
     desk.world.peers = world.peers
     desk.world.hear(last)
     number = desk.ask(Subscribe(1, KvGet("new")))

@@ -65,11 +65,11 @@ class Bench:
 class Half:
     """One server's `Snapshots`, and what it puts on the link."""
 
-    def __init__(self, folder: Path, me: Any, credits: int, receivers: int, pace: Pace | None) -> None:
-        folder.mkdir()
+    def __init__(self, directory: Path, me: Any, credits: int, receivers: int, pace: Pace | None) -> None:
+        directory.mkdir()
         self.me = me
         self.now = 0.0
-        self.files = SnapshotStore(folder, pace)
+        self.files = SnapshotStore(directory, pace)
         self.bench = Bench()
         self.sent: list[PeerMessage] = []
         self.room = 1 << 30
@@ -131,11 +131,11 @@ class Way:
     """Leader, follower and the link between them."""
 
     def __init__(
-        self, folder: Path, credits: int = 4, keys: int = 60, receivers: int = 2, pace: Pace | None = None
+        self, directory: Path, credits: int = 4, keys: int = 60, receivers: int = 2, pace: Pace | None = None
     ) -> None:
         self.now = 100.0
-        self.leader = Half(folder / "leader", LEADER, credits, receivers, pace)
-        self.follower = Half(folder / "follower", FOLLOWER, credits, receivers, pace)
+        self.leader = Half(directory / "leader", LEADER, credits, receivers, pace)
+        self.follower = Half(directory / "follower", FOLLOWER, credits, receivers, pace)
         self.machine = Machine.open(str(self.leader.files.path(self.leader.state_file)))
         self.found()
         self.write(keys)
@@ -254,7 +254,7 @@ def test_a_file_that_was_damaged_behind_its_making_is_made_anew(way: Way) -> Non
     """The receiver finds that its checksum is wrong and asks again; the same file would be as wrong again."""
     way.order()
     way.step()
-    [path] = way.leader.files.folder.glob("snapshot-*.db")
+    [path] = way.leader.files.directory.glob("snapshot-*.db")
     scribble(path, path.stat().st_size // 2)
     sent, received = way.run(5.0)
     assert (len(sent), received) == (1, [])
@@ -278,15 +278,15 @@ def test_index_and_configuration_are_read_from_the_file_that_was_made(way: Way) 
 
 def test_no_more_is_under_way_than_the_receiver_allows(way: Way) -> None:
     way.order()
-    most = 0
+    maximum = 0
     for _ in range(2000):
         way.step()
         in_one_step = sum(isinstance(message, SnapshotChunk) for message in way.passed)
         way.passed.clear()
-        most = max(most, in_one_step)
+        maximum = max(maximum, in_one_step)
         if way.leader.snapshots.take_outcomes():
             break
-    assert most == 4
+    assert maximum == 4
 
 
 def test_a_receiver_that_takes_nothing_is_not_flooded(way: Way) -> None:
@@ -344,11 +344,11 @@ def test_a_part_with_which_nobody_goes_on_is_deleted(way: Way, restarted: bool) 
     """It stayed through every start, as large as a state."""
     way.begin(6)
     way.leader.snapshots.stop(FOLLOWER)
-    files = way.follower.files.folder
+    files = way.follower.files.directory
     if restarted:
         way.follower.snapshots.close()
         way.follower = Half(files.with_name("restarted"), FOLLOWER, 4, 2, None)
-        way.follower.files.folder = files
+        way.follower.files.directory = files
     began = way.follower.now
     way.follower.turn(began + 60.0)
     assert list(files.glob("incoming-*"))
@@ -386,7 +386,7 @@ def test_what_is_not_what_was_announced_is_thrown_away_and_sent_anew(way: Way) -
     assert received == []
     assert sent == [SnapshotSent(FOLLOWER, 1, way.machine.applied)]
     assert any("not what was announced" in report for report in way.follower.reports)
-    assert not list(way.follower.files.folder.glob("incoming-*"))
+    assert not list(way.follower.files.directory.glob("incoming-*"))
     way.lose = lambda message: False
     check_second(way)
     assert way.leader.snapshots.builder.made == 2  # nothing tells whether the file was right
@@ -404,7 +404,7 @@ def test_a_damaged_copy_is_announced_to_nobody_and_raises_doubt(way: Way) -> Non
     assert not [message for message in way.passed if isinstance(message, InstallSnapshot)]
     assert way.leader.reports[-2].startswith("snapshot failed: the snapshot")
     assert way.leader.reports[-1] == "doubt"
-    assert not list(way.leader.files.folder.glob("snapshot-*"))
+    assert not list(way.leader.files.directory.glob("snapshot-*"))
 
 
 def test_a_copy_is_verified_in_slices(way: Way, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -491,7 +491,7 @@ def test_a_snapshot_without_room_is_refused_until_there_is_some(way: Way, monkey
         assert way.chunks() == []
         (report,) = way.follower.reports
         assert report.startswith("snapshot failed: no space left")
-    assert not list(way.follower.files.folder.glob("incoming-*"))
+    assert not list(way.follower.files.directory.glob("incoming-*"))
     check_arrived(way, way.run(2 * module._REFUSE_SECONDS)[1])
 
 
@@ -501,7 +501,7 @@ def test_a_log_that_was_cut_meanwhile_makes_it_fail(way: Way) -> None:
     sent, _ = way.run(1.0)
     assert sent == [SnapshotFailed(FOLLOWER, 1)]
     assert way.leader.snapshots.indexes == []
-    assert not list(way.leader.files.folder.glob("snapshot-*"))
+    assert not list(way.leader.files.directory.glob("snapshot-*"))
 
 
 def test_one_file_serves_many_and_a_newer_one_is_made_when_it_is_too_old(way: Way) -> None:
@@ -517,16 +517,16 @@ def test_one_file_serves_many_and_a_newer_one_is_made_when_it_is_too_old(way: Wa
     assert received[0].snapshot.index == way.machine.applied
     way.leader.snapshots.stop(OTHER)
     way.step()
-    assert len(list(way.leader.files.folder.glob("snapshot-*.db"))) == 1
+    assert len(list(way.leader.files.directory.glob("snapshot-*.db"))) == 1
 
 
 def test_a_file_that_nobody_needs_any_more_is_removed(way: Way) -> None:
     way.order()
     way.run()
     way.step(KEEP_SECONDS - 1)
-    assert list(way.leader.files.folder.glob("snapshot-*.db"))
+    assert list(way.leader.files.directory.glob("snapshot-*.db"))
     way.step(2.0)
-    assert not list(way.leader.files.folder.glob("snapshot-*.db"))
+    assert not list(way.leader.files.directory.glob("snapshot-*.db"))
     way.session = 2
     way.order()
     assert way.run()[0]
@@ -561,7 +561,7 @@ def test_a_full_disk_of_the_receiver_ends_the_transfer_and_not_the_server(
         way.step()
     assert way.follower.snapshots._expected is None
     assert any("no space" in report for report in way.follower.reports)
-    assert not list(way.follower.files.folder.glob("incoming-*"))  # what is of no use takes no space
+    assert not list(way.follower.files.directory.glob("incoming-*"))  # what is of no use takes no space
     check_arrived(way, way.run()[1])
 
 
@@ -633,7 +633,7 @@ def test_a_file_that_nobody_installs_is_removed(way: Way) -> None:
     _, received = way.run()
     assert received
     way.follower.snapshots.discard_unwanted(taken=False)
-    assert not list(way.follower.files.folder.glob("state-*"))
+    assert not list(way.follower.files.directory.glob("state-*"))
 
 
 def test_a_file_that_is_being_installed_stays(way: Way) -> None:
@@ -654,7 +654,7 @@ def test_a_state_that_is_replaced_while_a_copy_of_it_is_verified_ends_no_later_b
     other = way.leader.files.new_name(7)
     way.leader.open(other).close()
     assert way.leader.snapshots.indexes == []
-    assert not list(way.leader.files.folder.glob("snapshot-*"))
+    assert not list(way.leader.files.directory.glob("snapshot-*"))
     way.machine.close()
     way.leader.state_file = other
     way.machine = Machine.open(str(way.leader.files.path(other)))
@@ -674,7 +674,7 @@ def test_one_that_comes_while_another_is_installed_stays(way: Way, told: bool) -
     way.session = 2
     way.order(at_least=way.machine.applied)
     received: list[Any] = []
-    while not (told and received) and len(list(way.follower.files.folder.glob("state-*.db"))) < 2:
+    while not (told and received) and len(list(way.follower.files.directory.glob("state-*.db"))) < 2:
         way.step()
         received += way.follower.snapshots.take_outcomes() if told else []
         assert way.now < 200.0
@@ -906,7 +906,7 @@ def test_a_follower_without_descriptors_verifies_a_snapshot_later(way: Way, monk
     with monkeypatch.context() as patch:
         patch.setattr(module, "read_position", without)
         assert way.run(5.0)[1] == []
-    assert not list(way.follower.files.folder.glob("state-*"))
+    assert not list(way.follower.files.directory.glob("state-*"))
     check_second(way)
 
 

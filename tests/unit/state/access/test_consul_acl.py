@@ -294,9 +294,9 @@ def test_a_token_made_by_a_login_may_delete_itself_and_no_other_may(started: Wor
     token(started, secret="person", method="sso")
     token(started, secret="program")
     (logout,) = started.machine.required(AclDeleteToken("person"))
-    logout.demand(of(started, "person"))
+    logout.require(of(started, "person"))
     with pytest.raises(DeniedError, match="'program'"):
-        logout.demand(of(started, "program"))
+        logout.require(of(started, "program"))
     assert started.machine.required(AclDeleteToken("program")) == (Permission("acl", "", "write"),)
 
 

@@ -48,11 +48,11 @@ def test_the_new_token_is_for_its_node_alone(started: World) -> None:
     started.done(enrol("h1", "once"))
     found = started.machine.authorizer("h1")
     assert found is not None
-    _, rights = found
-    assert rights.allows("node", "h1", "write")
-    assert not rights.allows("node", "h2", "write")
-    assert not rights.allows("key", "a", "read")
-    assert not rights.allows("acl", "", "read")
+    _, permissions = found
+    assert permissions.allows("node", "h1", "write")
+    assert not permissions.allows("node", "h2", "write")
+    assert not permissions.allows("key", "a", "read")
+    assert not permissions.allows("acl", "", "read")
     assert started.machine.authorizer("once") is None, "it worked once"
 
 

@@ -11,7 +11,7 @@ __all__ = ["export_of"]
 
 def export_of(machine: Machine, *, whole: bool = False) -> Export:
     """Of a copy in a file, which has no name any more."""
-    with tempfile.TemporaryDirectory() as folder:
-        path = Path(folder) / "state.db"
+    with tempfile.TemporaryDirectory() as directory:
+        path = Path(directory) / "state.db"
         machine._connection.execute("VACUUM INTO ?", (str(path),))
         return Export(path, whole=whole)

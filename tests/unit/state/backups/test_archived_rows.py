@@ -9,8 +9,8 @@ from coordd.messages import levels
 from coordd.messages.archive import ArchiveInfo, BeginRestore, FinishRestore, RestoreRows
 from coordd.messages.keyspace import SetHistory
 from coordd.messages.query import ListTokens, Tokens
-from coordd.messages.timeline import MOST_ROWS, Before
-from coordd.state.backups.archived_rows import READERS, deletes_its_keys, demand_readable, past
+from coordd.messages.timeline import MAX_ROWS, Before
+from coordd.state.backups.archived_rows import READERS, deletes_its_keys, past, require_readable
 from coordd.state.keys.schema import KeyHistoryRow
 from coordd.state.machine import Machine
 from coordd.state.schema import ARCHIVED, TABLES, ClockRow, TimelineRow
@@ -41,7 +41,7 @@ def written() -> dict[str, set[Row]]:
 def test_what_the_state_writes_can_be_read(written: dict[str, set[Row]]) -> None:
     """Else nobody could save it."""
     assert {name for name, found in written.items() if not found} <= {"session_owners"}
-    demand_readable(tuple((name, tuple(found)) for name, found in written.items()))
+    require_readable(tuple((name, tuple(found)) for name, found in written.items()))
 
 
 def test_a_column_that_holds_something_else_is_named(written: dict[str, set[Row]]) -> None:
@@ -52,7 +52,7 @@ def test_a_column_that_holds_something_else_is_named(written: dict[str, set[Row]
             position = kind._fields.index(column)  # type: ignore[attr-defined]  # a NamedTuple
             bad = (*row[:position], "[[", *row[position + 1 :])
             with pytest.raises(InvalidError) as raised:
-                demand_readable(((name, (row, bad)),))
+                require_readable(((name, (row, bad)),))
             assert f"table {name}, row {bad[: facts.key]!a}: column {column} can't be read" in raised.value.text
 
 
@@ -72,18 +72,18 @@ SERVICE = ("n", "web1", "web", '["v1"]', "", 80, "{}", "{}", 1, 1, 0, 1, 1)
 )
 def test_rows_that_are_refused(table: str, row: Row, text: str) -> None:
     with pytest.raises(InvalidError, match=text):
-        demand_readable(((table, (row,)),))
+        require_readable(((table, (row,)),))
 
 
 @pytest.mark.parametrize("behavior", ["delete", "release"])
 def test_a_session_says_what_becomes_of_its_keys(behavior: str) -> None:
     row = ("s", "", "", 1000, 0, behavior, "[]", "[]", 1, 1)
-    demand_readable((("sessions", (row,)),))
+    require_readable((("sessions", (row,)),))
     assert deletes_its_keys(row) == (behavior == "delete")
 
 
 def test_tables_of_later_versions_are_left_to_the_state() -> None:
-    demand_readable((("later", ((1, 2),)),))
+    require_readable((("later", ((1, 2),)),))
 
 
 def test_a_token_without_its_role_is_shown(world: World) -> None:
@@ -101,10 +101,10 @@ def test_the_past_of_a_cluster_is_told_to_another() -> None:
     tables: dict[str, list[tuple[Any, ...]]] = {
         "key_history": [KeyHistoryRow("keys", 1, 9, 1, 1, 1, 0, 60_000, 1 << 20)],
         "clock": [ClockRow(100, 2, 5)],
-        "timeline": [TimelineRow(n, 1, 100 + n, "node", "a", "", "a", "joined", "") for n in range(MOST_ROWS + 1)],
+        "timeline": [TimelineRow(n, 1, 100 + n, "node", "a", "", "a", "joined", "") for n in range(MAX_ROWS + 1)],
     }
     settings, first, rest = past(lambda table: tables[table])
     assert settings.history == SetHistory(True, 60_000, 1 << 20)
-    assert (len(first.rows), first.rows[0]) == (MOST_ROWS, Before(105, "node", "a", "joined", "a"))
-    assert (rest.first, len(rest.rows)) == (MOST_ROWS + 1, 1)
+    assert (len(first.rows), first.rows[0]) == (MAX_ROWS, Before(105, "node", "a", "joined", "a"))
+    assert (rest.first, len(rest.rows)) == (MAX_ROWS + 1, 1)
     assert list(past(lambda _: [])) == []

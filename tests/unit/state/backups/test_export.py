@@ -82,7 +82,7 @@ def full(tmp_path: Path) -> Iterator[World]:
     world.run(AcquireLocks("holder", (WantedLock("lost"),), user=recording.USER))
     world.done(ForceLockRelease("lost", "it hangs"))
     world.done(BeginRestore("r", ArchiveInfo(1, 1, 0, 1, False)))
-    world.done(RestoreRows("r", 0, portion("kv", ("a", 0, 1, 1, 0, 1, "", b""))))
+    world.done(RestoreRows("r", 0, chunk("kv", ("a", 0, 1, 1, 0, 1, "", b""))))
     # One more than a command ends; the next command would end it.
     expired = tuple((world.session(f"expired-{number}"), world.index) for number in range(Limits().portion + 1))
     world.done(ExpireSessions(world.term, expired))
@@ -101,11 +101,11 @@ def _follow(world: World) -> None:
         world.done(CopyKeys("copied/", "dc2", CopyPart(copies.copies[0].position, to, 0, "x", changes, page=True)))
 
 
-def portion(table: str, *found: tuple[Any, ...]) -> bytes:
+def chunk(table: str, *found: tuple[Any, ...]) -> bytes:
     return msgspec.msgpack.encode([[table, found]])
 
 
-def portions(path: Path, *, whole: bool = False) -> list[bytes]:
+def chunks(path: Path, *, whole: bool = False) -> list[bytes]:
     with closing(Export(path, whole=whole)) as export:
         return list(iter(export.next, b""))
 
@@ -117,7 +117,7 @@ def tables_of(found: list[bytes]) -> list[str]:
 def test_a_state_that_is_made_of_all_portions_is_the_same_and_goes_on_alike(full: World, tmp_path: Path) -> None:
     empty = {name for name, count in full.machine.row_counts.items() if not count and not name.startswith("restored_")}
     assert not empty, "FURTHER lacks a command that fills these tables"
-    with closing(load(tmp_path / "new.db", portions(tmp_path / "full.db", whole=True))) as loaded:
+    with closing(load(tmp_path / "new.db", chunks(tmp_path / "full.db", whole=True))) as loaded:
         assert loaded.digest == full.machine.digest
         assert rows(loaded) == rows(full.machine)
         full.done(KvPut("next", b"1"))
@@ -127,9 +127,9 @@ def test_a_state_that_is_made_of_all_portions_is_the_same_and_goes_on_alike(full
 
 def test_tables_that_no_archive_brings_back_are_read_last_and_only_if_asked_for(full: World, tmp_path: Path) -> None:
     path = tmp_path / "full.db"
-    archived = portions(path)
+    archived = chunks(path)
     assert set(tables_of(archived)) == {name for name in ARCHIVED if full.machine.row_counts[name]}
-    whole = portions(path, whole=True)
+    whole = chunks(path, whole=True)
     assert whole[: len(archived)] == archived
     assert not ARCHIVED & set(tables_of(whole[len(archived) :]))
     with closing(Export(path, whole=True)) as export:
@@ -142,7 +142,7 @@ def test_a_portion_ends_at_so_many_rows_or_bytes(tmp_path: Path, count: int, siz
     for number in range(count):
         world.done(KvPut(f"k{number}", bytes(size)))
     world.close()
-    found = [msgspec.msgpack.decode(one) for one in portions(tmp_path / "state.db")]
+    found = [msgspec.msgpack.decode(one) for one in chunks(tmp_path / "state.db")]
     assert [(name, len(some)) for ((name, some),) in found] == [("kv", length) for length in expected]
 
 
@@ -152,7 +152,7 @@ def test_a_large_row_is_a_portion_of_its_own(tmp_path: Path) -> None:
     for key, size in (("a", 300_000), ("b", Limits().value_bytes), ("c", 1)):
         world.done(KvPut(key, bytes(size)))
     world.close()
-    found = [msgspec.msgpack.decode(one) for one in portions(tmp_path / "state.db")]
+    found = [msgspec.msgpack.decode(one) for one in chunks(tmp_path / "state.db")]
     assert [[row[0] for row in some] for ((_, some),) in found] == [["a"], ["b"], ["c"]]
 
 
@@ -185,16 +185,16 @@ def test_an_export_ends_where_the_file_is_damaged(tmp_path: Path) -> None:
 
 def test_a_table_of_a_later_version_is_not_loaded(tmp_path: Path) -> None:
     with pytest.raises(InvalidError, match="this version knows no table 'later'"):
-        load(tmp_path / "state.db", [portion("later", ("a", 1))])
+        load(tmp_path / "state.db", [chunk("later", ("a", 1))])
 
 
 @pytest.mark.parametrize(
     ("data", "text"),
     [
         (b"\xff", "the portion can't be read"),
-        (portion("kv", ("a", 1)), "a row does not fit table kv"),
-        (portion("kv", ("a", "0", 1, 1, 0, 1, "", b"")), "a row does not fit table kv"),
-        (portion("kv", ("a", 1 << 63, 1, 1, 0, 1, "", b"")), "a number in table kv is out of range"),
+        (chunk("kv", ("a", 1)), "a row does not fit table kv"),
+        (chunk("kv", ("a", "0", 1, 1, 0, 1, "", b"")), "a row does not fit table kv"),
+        (chunk("kv", ("a", 1 << 63, 1, 1, 0, 1, "", b"")), "a number in table kv is out of range"),
     ],
 )
 def test_what_is_no_row_is_refused(tmp_path: Path, data: bytes, text: str) -> None:
@@ -206,6 +206,6 @@ def test_rows_that_exclude_each_other_leave_the_file_empty(tmp_path: Path) -> No
     path = tmp_path / "state.db"
     twins = [(name, "ff", "", "[]", 0, 1, 1) for name in ("one", "two")]
     with pytest.raises(InvalidError, match="exclude each other"):
-        load(path, [portion("kv", ("a", 0, 1, 1, 0, 1, "", b"")), portion("tokens", *twins)])
+        load(path, [chunk("kv", ("a", 0, 1, 1, 0, 1, "", b"")), chunk("tokens", *twins)])
     world = World(str(path))
     assert not any(world.machine.row_counts.values())

@@ -75,10 +75,10 @@ def archive(world: World) -> tuple[ArchiveInfo, list[bytes]]:
         export.close()
 
 
-def restore(world: World, info: ArchiveInfo, portions: Iterable[bytes]) -> tuple[Done, set[Topic]]:
+def restore(world: World, info: ArchiveInfo, chunks: Iterable[bytes]) -> tuple[Done, set[Topic]]:
     world.done(BeginRestore("r", info))
     number = 0
-    for number, data in enumerate(portions, start=1):
+    for number, data in enumerate(chunks, start=1):
         world.done(RestoreRows("r", number - 1, data))
     done = world.done(FinishRestore("r", number))
     changes = world.machine.changes
@@ -163,12 +163,12 @@ def test_an_export_sees_one_moment(disk: World) -> None:
     for number in range(3_000):
         disk.done(KvPut(f"k{number}", b"old"))
     export = Export(Path(path_of(disk)))
-    portions = [export.next()]
+    chunks = [export.next()]
     disk.done(KvPut("k2999", b"new"))
-    portions += iter(export.next, b"")
+    chunks += iter(export.next, b"")
     export.close()
-    assert len(portions) > 1
-    restore(disk, export.info, portions)
+    assert len(chunks) > 1
+    restore(disk, export.info, chunks)
     assert set(values(disk).values()) == {b"old"}
 
 
@@ -184,9 +184,9 @@ def test_old_rows_go_some_at_a_time(world: World) -> None:
 
 def test_a_restore_is_not_ended_for_what_another_one_has_left(disk: World) -> None:
     fill(disk)
-    info, portions = archive(disk)
+    info, chunks = archive(disk)
     disk.done(BeginRestore("new", info))
-    disk.done(RestoreRows("new", 0, portions[0]))
+    disk.done(RestoreRows("new", 0, chunks[0]))
     for only in ("", "old"):
         assert disk.run(ClearRestore(only)) == Done(disk.index, ok=False)
     disk.done(FinishRestore("new", 1))
@@ -210,13 +210,13 @@ def test_what_lies_aside_is_told_with_the_restore_that_it_is_for(world: World) -
 def test_indexes_never_go_back(disk: World) -> None:
     """Also not those of a key that was changed while the archive was on its way."""
     fill(disk)
-    info, portions = archive(disk)
+    info, chunks = archive(disk)
     disk.done(BeginRestore("r", info))
-    for number, data in enumerate(portions):
+    for number, data in enumerate(chunks):
         disk.done(RestoreRows("r", number, data))
     disk.done(KvPut("a", b"meanwhile"))
     seen = {query: disk.ask(query).index for query in (KvGet("a"), KvGet("gone"), KvList(""), ListNodes())}
-    disk.done(FinishRestore("r", len(portions)))
+    disk.done(FinishRestore("r", len(chunks)))
     assert ("acl",) in disk.machine.changes  # which wakes everybody
     for query, index in seen.items():
         assert disk.ask(query).index > index
@@ -413,8 +413,8 @@ def test_passwords_are_salted_as_in_the_cluster_that_made_them(disk: World, worl
     disk.done(AclBootstrap("root", bytes(32)))
     world.done(RaiseFeatureLevel(world.term, 7))
     assert salt(world) == "new"
-    info, portions = archive(disk)
-    restore(world, msgspec.structs.replace(info, cluster_id="old"), portions)
+    info, chunks = archive(disk)
+    restore(world, msgspec.structs.replace(info, cluster_id="old"), chunks)
     assert salt(world) == "old"
     restore(world, INFO, [])
     assert salt(world) == "old", "without access control users stay as they are"
@@ -425,8 +425,8 @@ def salt(world: World) -> str:
 
 
 def rows(**tables: list[tuple[Any, ...]]) -> bytes:
-    portion: Portion = tuple((name, tuple(found)) for name, found in tables.items())
-    return msgspec.msgpack.encode(portion)
+    chunk: Portion = tuple((name, tuple(found)) for name, found in tables.items())
+    return msgspec.msgpack.encode(chunk)
 
 
 KEY = ("a", 0, 1, 1, 0, 1, "", b"")
@@ -480,17 +480,17 @@ def test_the_order_of_a_restore(world: World) -> None:
 
 def test_a_restart_in_the_middle_loses_nothing(disk: World) -> None:
     fill(disk)
-    info, portions = archive(disk)
+    info, chunks = archive(disk)
     disk.done(KvPut("a", b"other"))
     disk.done(BeginRestore("r", info))
-    disk.done(RestoreRows("r", 0, portions[0]))
+    disk.done(RestoreRows("r", 0, chunks[0]))
     digest, path = disk.machine.digest, path_of(disk)
     disk.machine.close()
     disk.machine = Machine.open(path)
     assert disk.machine.digest == digest
-    for number, data in enumerate(portions[1:], start=1):
+    for number, data in enumerate(chunks[1:], start=1):
         disk.done(RestoreRows("r", number, data))
-    done = disk.done(FinishRestore("r", len(portions)))
+    done = disk.done(FinishRestore("r", len(chunks)))
     clear(disk)
     assert values(disk)["a"] == b"1"
     assert disk.machine.query(KvGet("a"), ALLOW_ALL).index == done.index

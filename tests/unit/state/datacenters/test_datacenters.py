@@ -154,7 +154,7 @@ def guest(name: str = "dc2", **given: Any) -> JoinDatacenter:
     return joining(name, **{"secret": SECRET, "shown_hash": sha256(SHOWN).digest(), **given})
 
 
-def rights(world: World, token: bytes) -> Authorizer | None:
+def permissions(world: World, token: bytes) -> Authorizer | None:
     """What a token may do, or None if there is none."""
     found = world.machine.authorizer(token.decode())
     return found[1] if found is not None else None
@@ -165,16 +165,16 @@ def accessors(world: World) -> list[str]:
 
 
 def test_the_token_of_a_guest_lives_from_joining_to_leaving(present: World) -> None:
-    assert rights(present, SECRET) is None
+    assert permissions(present, SECRET) is None
     assert accessors(present) == ["root"]  # an open invitation gives nothing
     present.done(guest())
-    assert rights(present, SECRET) is None  # nor does the file afterwards
-    found = rights(present, SHOWN)
+    assert permissions(present, SECRET) is None  # nor does the file afterwards
+    found = permissions(present, SHOWN)
     assert found is not None
     assert (found.allows("key", "app/a", "read"), found.allows("key", "b", "read")) == (True, False)
     present.done(guest())  # after a lost answer
     present.done(LeaveDatacenter("dc2"))
-    assert rights(present, SHOWN) is None
+    assert permissions(present, SHOWN) is None
     assert accessors(present) == ["root"]
     assert not [policy for policy in present.ask(ListPolicies()).value.policies if "datacenter" in policy.name]
 
@@ -200,7 +200,7 @@ def test_an_invitation_ends_by_the_clocks_whatever_the_replicated_time_is(presen
 
 def test_a_guest_of_an_earlier_version_shows_the_secret(present: World) -> None:
     present.done(guest(shown_hash=b""))
-    assert rights(present, SECRET) is not None
+    assert permissions(present, SECRET) is not None
 
 
 def test_the_token_of_an_invitation_from_before_the_upgrade_stays(present: World) -> None:
@@ -233,12 +233,12 @@ def test_an_invitation_adds_a_new_name_and_changes_no_row(present: World) -> Non
 def test_an_operator_may_change_what_a_joined_cluster_may_do(present: World) -> None:
     present.done(joining(offer=OFFER, shown_hash=sha256(SHOWN).digest()))
     present.done(joining(token="", offer=Offer("unused", '{"key": {"b": "read"}}')))
-    found = rights(present, SHOWN)
+    found = permissions(present, SHOWN)
     assert found is not None
     assert (found.allows("key", "app/a", "read"), found.allows("key", "b", "read")) == (False, True)
     assert present.machine.datacenters()[0][0].token == "t"
     present.done(joining())  # an earlier `coordctl` makes a token by itself
-    assert rights(present, SHOWN) is None
+    assert permissions(present, SHOWN) is None
 
 
 @pytest.mark.parametrize("offer", [Offer("root"), Offer("a/b"), Offer("new", "no rules")])
@@ -277,9 +277,9 @@ def test_only_a_datacenter_itself_says_what_it_does(present: World) -> None:
         assert allowed(present, said, "another", '{"key_prefix": {"": "write"}, "operator": "write"}')
     present.done(moved)
     assert ("datacenters",) not in present.machine.changes  # it has told nothing new
-    present.machine.required(moved)[0].demand(Authorizer(accessor=ACCESSOR))
+    present.machine.required(moved)[0].require(Authorizer(accessor=ACCESSOR))
     with pytest.raises(DeniedError, match="only the servers of datacenter 'dc2'"):
-        present.machine.required(moved)[0].demand(Authorizer())
+        present.machine.required(moved)[0].require(Authorizer())
 
 
 def test_the_tokens_of_datacenters_that_joined_earlier_are_known_by_their_policy(present: World) -> None:

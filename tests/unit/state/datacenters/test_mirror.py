@@ -14,7 +14,7 @@ from coordd.messages.datacenter import JoinDatacenter, ServerElsewhere
 from coordd.messages.entry import encode_configuration
 from coordd.messages.lock import WantedLock
 from coordd.messages.mirror import (
-    MOST_EPOCHS,
+    MAX_EPOCHS,
     Aside,
     CopiedKey,
     CopiedTo,
@@ -54,9 +54,9 @@ def part(here: World, there: World, prefix: str = APP) -> CopyPart:
     return there.get(CopyPart, ReadCopy(prefix, info(here, prefix).position))
 
 
-def pull(here: World, there: World, prefix: str = APP, most: int = 1000) -> None:
+def pull(here: World, there: World, prefix: str = APP, maximum: int = 1000) -> None:
     """Copy until nothing is left to copy."""
-    for _ in range(most):
+    for _ in range(maximum):
         one = part(here, there, prefix)
         here.run(CopyKeys(prefix, info(here, prefix).datacenter, one))
         now = info(here, prefix)
@@ -414,7 +414,7 @@ def test_prefixes_do_not_overlap(copy: World) -> None:
         assert "overlaps" in copy.failed(FollowKeys(prefix, "dc1"), "conflict")
     copy.failed(FollowKeys(APP, "dc3"), "conflict")
     copy.failed(FollowKeys("x\0", "dc3"))
-    for number in range(mirror.MOST_COPIES - 1):
+    for number in range(mirror.MAX_COPIES - 1):
         copy.done(FollowKeys(f"p{number:02}", "dc1"))
     copy.failed(FollowKeys("more", "dc1"), "busy")
 
@@ -507,7 +507,7 @@ def test_doubts_of_an_earlier_comparison_go_in_portions(here: World, there: Worl
 
 
 def test_epochs_end_before_the_numbers_do(here: World) -> None:
-    here.done(YieldKeys(APP, "dc1", MOST_EPOCHS, "x", ""))
+    here.done(YieldKeys(APP, "dc1", MAX_EPOCHS, "x", ""))
     assert "unfollow" in here.failed(PromoteKeys(APP, incomplete=True))
 
 

@@ -65,7 +65,7 @@ def told(world: World, authorizer: Authorizer = ALLOW_ALL, **asked: Any) -> list
     return [(one.kind, one.name, one.what) for one in page(world, authorizer, **asked).rows]
 
 
-def rights(text: str) -> Authorizer:
+def permissions(text: str) -> Authorizer:
     return Authorizer([parse_rules(text)])
 
 
@@ -207,7 +207,7 @@ def test_a_page_looks_at_a_fixed_number_of_rows(
         newest.done(DestroySession("s"))
         report(newest, "critical" if number % 2 else "passing")
         newest.time += 20 * SECOND
-    some = rights('{"lock": {"job 3": "read"}, "key": {"job/k7": "read"}, "node_prefix": {"": "read"}}')
+    some = permissions('{"lock": {"job 3": "read"}, "key": {"job/k7": "read"}, "node_prefix": {"": "read"}}')
     everybody = {name: (one, page(newest, one, limit=500, **of)) for name, one in _READERS.items() | {("some", some)}}
     monkeypatch.setattr(timeline, "_LOOKED_AT", 12)
     for name, (authorizer, whole) in everybody.items():
@@ -231,7 +231,7 @@ def test_pages_go_on_behind_more_locks_than_are_looked_at_that_were_granted_at_o
         newest.time += SECOND
         newest.grant(AcquireLocks("s", tuple(map(WantedLock, names))))
     monkeypatch.setattr(timeline, "_LOOKED_AT", 3)
-    some, found, after = rights('{"lock_prefix": {"": "read"}}'), list[str](), ""
+    some, found, after = permissions('{"lock_prefix": {"": "read"}}'), list[str](), ""
     for _ in range(10):
         shown = page(newest, some, lock="", after=after)
         found += [one.name for one in shown.rows]
@@ -253,15 +253,18 @@ def test_only_what_a_token_may_read_is_shown(newest: World) -> None:
     everything = told(newest)
     assert len(everything) == 8
     assert told(newest, Authorizer()) == []
-    on_n1 = rights('{"node": {"n1": "read"}, "service": {"web": "read"}}')
+    on_n1 = permissions('{"node": {"n1": "read"}, "service": {"web": "read"}}')
     assert {one.node for one in page(newest, on_n1).rows} == {"n1"}
-    assert told(newest, rights('{"node_prefix": {"": "read"}}')) == [("node", "n2", "joined"), ("node", "n1", "joined")]
-    assert told(newest, rights('{"lock": {"job": "read"}}')) == [("lock", "job", "session ended")]
-    assert told(newest, rights('{"lock": {"job": "read"}}'), lock="") == [
+    assert told(newest, permissions('{"node_prefix": {"": "read"}}')) == [
+        ("node", "n2", "joined"),
+        ("node", "n1", "joined"),
+    ]
+    assert told(newest, permissions('{"lock": {"job": "read"}}')) == [("lock", "job", "session ended")]
+    assert told(newest, permissions('{"lock": {"job": "read"}}'), lock="") == [
         ("lock", "job", "session ended"),
         ("lock", "job", "taken"),
     ]
-    assert told(newest, rights('{"key": {"secret": "read"}}'), lock="") == [("key", "secret", "session ended")]
+    assert told(newest, permissions('{"key": {"secret": "read"}}'), lock="") == [("key", "secret", "session ended")]
     for asked in (ListTimeline(), ListTimeline(lock=""), ListTimeline(service="web")):
         assert newest.ask(asked, on_n1).filtered
         assert not newest.ask(asked).filtered
@@ -272,7 +275,7 @@ def test_only_what_a_token_may_read_is_shown(newest: World) -> None:
 def test_a_service_that_may_not_be_read_is_as_good_as_missing(newest: World) -> None:
     newest.done(Register("n1", "10.0.0.1", services=(WEB,)))
     newest.done(SetNodeStatus(1, (NodeStatus("n1", "passing"),)))
-    may_see_nodes = rights('{"node_prefix": {"": "read"}}')
+    may_see_nodes = permissions('{"node_prefix": {"": "read"}}')
     assert told(newest, may_see_nodes) != []
     assert page(newest, may_see_nodes, service="WEB") == page(newest, may_see_nodes, service="made up") == Timeline(())
 
@@ -288,7 +291,7 @@ def test_pages_together_have_each_row_once(newest: World, of: dict[str, Any]) ->
         newest.done(KvPut(f"k{number}", b"", acquire=f"s{number}"))
         newest.done(DestroySession(f"s{number}"))
         newest.time += 20 * SECOND
-    some = rights('{"node_prefix": {"": "read"}, "service_prefix": {"": "read"}, "lock": {"job": "read"}}')
+    some = permissions('{"node_prefix": {"": "read"}, "service_prefix": {"": "read"}, "lock": {"job": "read"}}')
     for authorizer in (ALLOW_ALL, *(() if "key" in of else (some,))):
         whole = page(newest, authorizer, limit=500, **of)
         assert (whole.next, whole.reached) == ("", 0)
@@ -373,7 +376,7 @@ def test_times_are_those_of_the_wall_clock(newest: World) -> None:
 
 
 def test_the_clock_keeps_a_limited_number_of_rows(newest: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(wall_clock, "_MOST_ROWS", 100)
+    monkeypatch.setattr(wall_clock, "_MAX_ROWS", 100)
     for number in range(300):
         newest.time += SECOND
         newest.done(NoteLeader(newest.term, "a", number))

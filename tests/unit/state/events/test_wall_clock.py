@@ -45,7 +45,7 @@ def test_downtime_does_not_shift_the_last_write_before_it() -> None:
 @pytest.mark.parametrize("seed", range(3))
 def test_dates_survive_the_pruning_of_the_clock_table(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Most terms begin after a second without a leader, and a few after days."""
-    monkeypatch.setattr(wall_clock, "_MOST_ROWS", 100)
+    monkeypatch.setattr(wall_clock, "_MAX_ROWS", 100)
     rng, world = random.Random(seed), World()
     world.done(RaiseFeatureLevel(1, SUPPORTED))
     ahead, dates = 0, {}
@@ -61,7 +61,7 @@ def test_dates_survive_the_pruning_of_the_clock_table(seed: int, monkeypatch: py
 
 def test_level_10_prunes_the_oldest_rows(monkeypatch: pytest.MonkeyPatch) -> None:
     """Servers of that level apply the same log."""
-    monkeypatch.setattr(wall_clock, "_MOST_ROWS", 100)
+    monkeypatch.setattr(wall_clock, "_MAX_ROWS", 100)
     world = World()
     world.done(RaiseFeatureLevel(1, 10))
     for number in range(101):

@@ -41,10 +41,10 @@ def test_a_large_log_gives_its_space_back_bit_by_bit(tmp_path: Path, monkeypatch
     sizes = [wal.stat().st_size]
     for _ in range(8):
         checkpoint_file(path)
-        most = shrink_wal(machine, kept, at_once=False)
+        maximum = shrink_wal(machine, kept, at_once=False)
         machine.apply(machine.applied + 1, [(1, command_entry(KvPut("k", b"")))])
         sizes.append(wal.stat().st_size)
-        assert log_bytes(machine) == sizes[-1] <= most
+        assert log_bytes(machine) == sizes[-1] <= maximum
     assert [before - after for before, after in pairwise(sizes)][:3] == [1_000_000] * 3
     assert sizes[-1] == 2_000_000
     for number in range(60):

@@ -52,12 +52,12 @@ def test_a_state_that_is_opened_on_a_full_disk_says_so(tmp_path: Path) -> None:
 
 
 def test_a_state_that_can_not_be_made_from_an_archive_says_so(tmp_path: Path) -> None:
-    def portions() -> Iterator[bytes]:
+    def chunks() -> Iterator[bytes]:
         raise sqlite3.OperationalError("disk I/O error")
         yield b""
 
     with pytest.raises(StorageError, match="disk I/O error"):
-        load(tmp_path / "state.db", portions())
+        load(tmp_path / "state.db", chunks())
 
 
 def test_a_path_that_is_no_file_is_named(tmp_path: Path) -> None:

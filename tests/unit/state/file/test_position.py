@@ -13,9 +13,9 @@ from tests.unit.state.test_machine import CONFIGURATION, checksums
 from tests.unit.state.world import World
 
 
-def snapshot(folder: Path, *, configured: bool = True) -> Path:
+def snapshot(directory: Path, *, configured: bool = True) -> Path:
     """A copy as the snapshot store makes it, of a state at index 3."""
-    world = World(str(folder / "state.db"))
+    world = World(str(directory / "state.db"))
     world.done(KvPut("a", b""))
     world.term = 2
     if configured:
@@ -23,7 +23,7 @@ def snapshot(folder: Path, *, configured: bool = True) -> Path:
     else:
         world.done(KvPut("b", b""))
     world.done(KvPut("c", b""))
-    copy = folder / "copy.db"
+    copy = directory / "copy.db"
     world.machine._connection.execute("VACUUM INTO ?", (str(copy),))
     world.close()
     return copy

@@ -150,8 +150,8 @@ def draw_comparison(chance: random.Random, model: HistoryModel) -> Compare:
 
 
 def draw_read(chance: random.Random, model: HistoryModel) -> ReadRange:
-    def some(*least: int) -> int:
-        return chance.choice([0, 0, 0, *least, chance.randint(max(0, model.compacted - 2), model.revision + 1)])
+    def some(*minimum: int) -> int:
+        return chance.choice([0, 0, 0, *minimum, chance.randint(max(0, model.compacted - 2), model.revision + 1)])
 
     return ReadRange(
         chance.choice(["", *NAMES]),
@@ -417,7 +417,7 @@ def test_who_follows_quiet_keys_loses_nothing(kept: World) -> None:
 
 def test_events_come_in_bounded_pages(kept: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mvcc_reads, "_SEARCHED_AT_ONCE", 10)
-    monkeypatch.setattr(mvcc_reads, "_MOST_EVENTS", 4)
+    monkeypatch.setattr(mvcc_reads, "_MAX_EVENTS", 4)
     begin = kept.index
     for number in range(25):
         kept.done(KvPut("a" if number % 5 else "b", b"%d" % number))
@@ -521,7 +521,7 @@ def test_transactions_are_bounded(kept: World) -> None:
 
 
 def test_the_ranges_of_a_transaction_are_bounded_together(kept: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(etcd_operations, "_MOST_LOOKED_AT", 10)
+    monkeypatch.setattr(etcd_operations, "_MAX_LOOKED_AT", 10)
     for key in "abcde":
         change(kept, Put(key, b"1"))
     old = ReadRange("a", revision=kept.index)
@@ -544,8 +544,8 @@ def test_the_work_of_an_operation_is_bounded_by_the_size_of_values(
     kept: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A few large ones, compared a thousand times, took all servers half a minute."""
-    monkeypatch.setattr(etcd_operations, "_MOST_COMPARED_BYTES", 2500)
-    monkeypatch.setattr(etcd_operations, "_MOST_REPLACED_BYTES", 2500)
+    monkeypatch.setattr(etcd_operations, "_MAX_COMPARED_BYTES", 2500)
+    monkeypatch.setattr(etcd_operations, "_MAX_REPLACED_BYTES", 2500)
     kept.done(RaiseFeatureLevel(kept.term, 7))
     for key in "abc":
         change(kept, Put(key, bytes(1000)))
@@ -564,7 +564,7 @@ def test_the_ranges_of_a_transaction_are_bounded_by_the_size_of_values(
     kept: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A thousand ranges of a few large values took all servers a minute, although they showed nothing of them."""
-    monkeypatch.setattr(etcd_operations, "_MOST_PASSED_BYTES", 4500)
+    monkeypatch.setattr(etcd_operations, "_MAX_PASSED_BYTES", 4500)
     for key in "ab":
         change(kept, Put(key, bytes(1000)))
     look, many = ReadRange("a", "c", count_only=True), ReadRange("a", "c", keys_only=True, limit=1)
@@ -642,7 +642,7 @@ def test_the_keys_of_a_lease_are_found(kept: World) -> None:
 
 
 def test_an_operation_takes_larger_values_than_consul(kept: World) -> None:
-    most = Limits().large_value_bytes_below_11
-    change(kept, Put("large", bytes(most)))
-    assert isinstance(kept.run(KvChange(Put("large", bytes(most + 1)))), Failure)
-    kept.failed(KvPut("large", bytes(most)), "invalid")
+    maximum = Limits().large_value_bytes_below_11
+    change(kept, Put("large", bytes(maximum)))
+    assert isinstance(kept.run(KvChange(Put("large", bytes(maximum + 1)))), Failure)
+    kept.failed(KvPut("large", bytes(maximum)), "invalid")

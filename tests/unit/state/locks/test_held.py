@@ -86,7 +86,7 @@ def test_others_see_what_is_committed(tmp_path: Path, commit: Callable[[Machine]
     machine.close()
 
 
-@pytest.mark.parametrize("most", ["_HELD_ENTRIES", "most_held_bytes"])
+@pytest.mark.parametrize("most", ["_HELD_ENTRIES", "max_held_bytes"])
 def test_no_more_is_held_than_may_be(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, most: str) -> None:
     path = tmp_path / "state.db"
     machine = started(path)

@@ -40,7 +40,7 @@ def listed(world: World, query: ListLocks = ALL, authorizer: Authorizer = ALLOW_
     return list(world.get(Locks, query, authorizer).locks)
 
 
-def rights(text: str) -> Authorizer:
+def permissions(text: str) -> Authorizer:
     return Authorizer([parse_rules(text)])
 
 
@@ -57,18 +57,18 @@ def test_keys_of_locks_and_leases_are_not_listed(held: World) -> None:
 
 def test_a_token_sees_the_keys_and_sessions_that_it_may_read(held: World) -> None:
     held.done(KvPut("secret", b"", acquire="consul"))
-    (key,) = listed(held, authorizer=rights('{"key_prefix": {"app/": "read"}}'))
+    (key,) = listed(held, authorizer=permissions('{"key_prefix": {"app/": "read"}}'))
     assert (key.name, key.session_name, key.session_node) == ("app/leader", "", "")
-    (key,) = listed(held, authorizer=rights('{"key": {"app/leader": "read"}, "session": {"n1": "read"}}'))
+    (key,) = listed(held, authorizer=permissions('{"key": {"app/leader": "read"}, "session": {"n1": "read"}}'))
     assert (key.session_name, key.session_node) == ("web-1", "n1")
-    assert not listed(held, ListLocks("secret", keys=True), rights('{"key_prefix": {"app/": "read"}}'))
-    asked = held.ask(ListLocks(keys=True), rights('{"lock_prefix": {"": "read"}}'))
+    assert not listed(held, ListLocks("secret", keys=True), permissions('{"key_prefix": {"app/": "read"}}'))
+    asked = held.ask(ListLocks(keys=True), permissions('{"lock_prefix": {"": "read"}}'))
     assert asked.filtered
-    assert not held.ask(ListLocks(), rights('{"lock_prefix": {"": "read"}}')).filtered
+    assert not held.ask(ListLocks(), permissions('{"lock_prefix": {"": "read"}}')).filtered
 
 
 def test_pages_go_on_from_locks_to_keys(held: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pages, "MOST_LOCKS", 2)
+    monkeypatch.setattr(pages, "MAX_LOCKS", 2)
     for name in ("zz", "b", "c"):
         held.grant(LockAcquire(name, "ours"))
         held.done(KvPut(name, b"", acquire="consul"))

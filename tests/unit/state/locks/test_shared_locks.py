@@ -21,7 +21,7 @@ from coordd.messages.command import (
     ReleaseLocks,
 )
 from coordd.messages.lock import (
-    MOST_LOCKS,
+    MAX_LOCKS,
     AcquiredLocks,
     GetLockGraph,
     ListSessionLocks,
@@ -275,7 +275,7 @@ def test_a_request_that_crosses_another_one_of_its_session_is_refused(many: Worl
     [
         ask("s1"),
         ask("s1", "a", "a"),
-        ask("s1", *(f"l{number}" for number in range(MOST_LOCKS + 1))),
+        ask("s1", *(f"l{number}" for number in range(MAX_LOCKS + 1))),
         ask("s1", "x" * 129),
         ask("nobody", "a"),
         ask("s1", "a", wait=-1),
@@ -283,7 +283,7 @@ def test_a_request_that_crosses_another_one_of_its_session_is_refused(many: Worl
         ask("s1", "a/5000"),
         ask("s1", "a", user=LockUser(purpose="x" * 513)),
         ask("s1", "a", user=LockUser(host="x" * 129)),
-        ReleaseLocks("s1", ("a",) * (MOST_LOCKS + 1)),
+        ReleaseLocks("s1", ("a",) * (MAX_LOCKS + 1)),
     ],
     ids=lambda command: repr(command)[:60],
 )
@@ -463,10 +463,10 @@ def test_a_long_graph_says_that_it_is_not_all(many: World, monkeypatch: pytest.M
     take(many, "s2", "a+")
     take(many, "s3", "a")
     take(many, "s4", "a")
-    monkeypatch.setattr(lock_graph, "_MOST_WAITS", 1)
+    monkeypatch.setattr(lock_graph, "_MAX_WAITS", 1)
     assert graph(many) == LockGraph((LockWait("a", "s3", ("s1", "s2")),), partial=True)
-    monkeypatch.setattr(lock_graph, "_MOST_WAITS", 9)
-    monkeypatch.setattr(lock_graph, "_MOST_HOLDERS", 1)
+    monkeypatch.setattr(lock_graph, "_MAX_WAITS", 9)
+    monkeypatch.setattr(lock_graph, "_MAX_HOLDERS", 1)
     assert graph(many).partial
 
 
@@ -501,7 +501,7 @@ def test_a_circle_of_others_neither_refuses_a_wait_nor_holds_up_the_search(many:
 def test_where_too_many_wait_it_is_not_known_whether_there_is_a_circle(
     many: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(lock_graph, "_MOST_SESSIONS", 2)
+    monkeypatch.setattr(lock_graph, "_MAX_SESSIONS", 2)
     take(many, "s1", "a")
     take(many, "s5", "b")
     for session in ("s2", "s3", "s4"):

@@ -20,7 +20,7 @@ from coordd.messages.command import (
     Transaction,
 )
 from coordd.messages.query import ReadTransaction, Transacted
-from coordd.state.services.catalog import MOST_PARTS
+from coordd.state.services.catalog import MAX_PARTS
 from tests.unit.state.world import World
 
 
@@ -39,7 +39,7 @@ def world() -> World:
         Register("n1", "10.1.1.1", services=(ServiceDefinition("WEB-1", "web"),)),
         Register("n2", "10.1.1.1", services=(ServiceDefinition("WEB-1", "web"),), external=True),
         Register("N1", "10.1.1.1", services=(ServiceDefinition("web-1", "web"),), external=True),
-        Register("n1", "1", checks=tuple(CheckDefinition("UP", str(n)) for n in range(MOST_PARTS + 1)), external=True),
+        Register("n1", "1", checks=tuple(CheckDefinition("UP", str(n)) for n in range(MAX_PARTS + 1)), external=True),
         Deregister("n1", "WEB-1"),
         Deregister("N1", "web-2", external=True),
         Deregister("N1", external=True),

@@ -58,13 +58,13 @@ def test_names_lead_to_one_query(world: World) -> None:
     put(world, "id-1", "web", "a")
     put(world, "id-2", "web", "a", template=True)
     put(world, "id-3", "web", "b")
-    texts = [
+    strings = [
         world.failed(PutPreparedQuery("id-9", PreparedQuery("web", "A")), "conflict"),
         world.failed(PutPreparedQuery("id-9", PreparedQuery("web", "a", template=True)), "conflict"),
         world.failed(PutPreparedQuery("id-9", PreparedQuery("web", "ID-1")), "conflict"),
         world.failed(PutPreparedQuery("id-3", PreparedQuery("web", "a"), create=False), "conflict"),
     ]
-    assert texts == [
+    assert strings == [
         "name 'A' aliases an existing query name",
         "query template with name 'a' already exists",
         "name 'ID-1' aliases an existing query ID",

@@ -6,7 +6,7 @@ import pytest
 from coordd.messages import levels
 from coordd.messages.command import CheckDefinition, Deregister, RaiseFeatureLevel, Register, ServiceDefinition
 from coordd.messages.query import Checks, ListChecks, ListSessions, ServiceHealth, Sessions
-from coordd.state.services.catalog import MOST_PARTS
+from coordd.state.services.catalog import MAX_PARTS
 from tests.unit.state.world import World
 
 
@@ -38,7 +38,7 @@ def test_removal_wakes_watchers(world: World) -> None:
 
 def test_invalid_removals_change_nothing(world: World) -> None:
     assert "missing check id" in world.failed(update(removed=("web-old", "")))
-    assert "more than" in world.failed(update(removed=("web-old",) * (MOST_PARTS + 1)))
+    assert "more than" in world.failed(update(removed=("web-old",) * (MAX_PARTS + 1)))
 
 
 @pytest.mark.parametrize("check_id", ["db-old", "unknown"])

@@ -177,13 +177,13 @@ async def test_a_service_that_may_not_be_seen_is_deregistered_like_one_that_does
     rules = 'service "web" { policy = "read" } node_prefix "" { policy = "read" }'
     await guarded.made("/v1/acl/policy", Name="web", Rules=rules)
     token = await guarded.made("/v1/acl/token", Policies=[{"Name": "web"}])
-    texts = {}
+    strings = {}
     for service in ("web", "db", "none"):
         body = {"Node": "n", "ServiceID": service}
         got = await guarded.ask("PUT", "/v1/catalog/deregister", body, {"X-Consul-Token": token["SecretID"]})
-        texts[service] = got.status, got.text.replace(service, "x")
-    assert texts["web"][0] == 403
-    assert texts["db"] == texts["none"] == (404, "Unknown service 'x'")
+        strings[service] = got.status, got.text.replace(service, "x")
+    assert strings["web"][0] == 403
+    assert strings["db"] == strings["none"] == (404, "Unknown service 'x'")
 
 
 async def test_a_prepared_query_lends_the_rights_of_its_token_for_its_own_service_alone(guarded: Guarded) -> None:

@@ -4,7 +4,7 @@ import pytest
 
 from coordd.messages.command import CheckDefinition, DestroySession, Register
 from coordd.messages.query import ListSessions
-from coordd_agent.consul.locks.session import LEAST_TTL_NS
+from coordd_agent.consul.locks.session import MIN_TTL_NS
 from tests.unit.agent.consul.served import Served
 
 SECOND = 10**9
@@ -91,7 +91,7 @@ async def test_a_session_names_its_checks(served: Served, given: dict[str, objec
 @pytest.mark.parametrize(
     ("given", "status", "text"),
     [
-        ({"TTL": "9s"}, 500, f"Invalid Session TTL '9000000000', must be between [{LEAST_TTL_NS // SECOND}s=24h0m0s]"),
+        ({"TTL": "9s"}, 500, f"Invalid Session TTL '9000000000', must be between [{MIN_TTL_NS // SECOND}s=24h0m0s]"),
         ({"TTL": "25h"}, 500, "Invalid Session TTL '90000000000000'"),
         ({"Behavior": "x"}, 400, "Invalid Behavior setting 'x'"),
         ({"Node": "nobody"}, 500, "Missing node registration"),

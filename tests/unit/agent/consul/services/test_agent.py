@@ -431,7 +431,7 @@ async def test_log_lines_come_as_a_stream(served: Served) -> None:
 # --- rights -----------------------------------------------------------------------------------------------------------
 
 
-def with_rights(served: Served, secret: str, rules: dict[str, Any]) -> dict[str, str]:
+def with_permissions(served: Served, secret: str, rules: dict[str, Any]) -> dict[str, str]:
     """Headers of a caller with these rules, once access control is on."""
     world = served.cluster.world
     if not world.machine.acl_enabled:
@@ -444,7 +444,7 @@ def with_rights(served: Served, secret: str, rules: dict[str, Any]) -> dict[str,
 
 async def test_what_may_not_be_seen_is_unknown() -> None:
     served = await registered({"Name": "web", "Check": {"TTL": "1m"}}, {"Name": "db", "Check": {"TTL": "1m"}})
-    web = with_rights(served, "web", {"service": {"web": "write"}})
+    web = with_permissions(served, "web", {"service": {"web": "write"}})
     for method, path in (
         ("GET", "service/{}"),
         ("PUT", "service/deregister/{}"),
@@ -464,7 +464,7 @@ def denial(accessor: str, right: str) -> str:
 
 async def test_each_call_is_judged_by_the_callers_token() -> None:
     served = await registered({"Name": "web", "Check": {"TTL": "1m"}}, {"Name": "db", "Check": {"TTL": "1m"}})
-    web = with_rights(served, "web", {"service": {"web": "write", "db": "read"}})
+    web = with_permissions(served, "web", {"service": {"web": "write", "db": "read"}})
     for method, target, body, right in (
         ("PUT", "/v1/agent/service/register", {"Name": "db"}, "service:write on db"),
         ("PUT", "/v1/agent/service/register", {"Name": "web", "ID": "db"}, "service:write on db"),
@@ -477,7 +477,7 @@ async def test_each_call_is_judged_by_the_callers_token() -> None:
     ):
         got = await served.ask(method, target, body, web)
         assert (got.status, got.text) == (403, denial("web", right)), target
-    web = with_rights(served, "narrow", {"service": {"web": "write"}})
+    web = with_permissions(served, "narrow", {"service": {"web": "write"}})
     for target, visible in ((SERVICES, {"web"}), (CHECKS, {"service:web"}), ("/v1/agent/members", set())):
         got = await served.ask("GET", target, headers=web)
         assert (set(got.json), got.headers["x-consul-results-filtered-by-acls"]) == (visible, "true")
@@ -496,13 +496,13 @@ async def test_a_checks_id_is_its_owners() -> None:
     )
     await served.put("/v1/agent/check/register", {"Name": "disk", "TTL": "1m"})
     before = (await served.get(CHECKS)).json
-    web = with_rights(served, "web", {"service": {"web": "write"}})
+    web = with_permissions(served, "web", {"service": {"web": "write"}})
     for check in ("db-alive", "service:db2", "disk"):
         for checks in ({"Check": {"CheckID": check, "TTL": "1h"}}, {"Checks": [{"CheckID": check, "TTL": "1h"}]}):
             got = await served.ask("PUT", "/v1/agent/service/register", {"Name": "web", **checks}, web)
             assert (got.status, got.text) == (403, denial("web", f"service:write on {check}")), "no hidden name"
     assert (await served.ask("GET", CHECKS, headers={"X-Consul-Token": "root"})).json == before
-    both = with_rights(served, "both", {"service": {"web": "write", "db": "write"}})
+    both = with_permissions(served, "both", {"service": {"web": "write", "db": "write"}})
     shared = {"Name": "web", "Check": {"CheckID": "db-alive", "TTL": "1h"}}
     assert (await served.ask("PUT", "/v1/agent/service/register", shared, both)).status == 200
     for caller, allowed in ((web, {"db-alive:web"}), (both, {"db-alive:web", "db-alive"})):
@@ -517,7 +517,7 @@ async def test_a_checks_id_is_its_owners() -> None:
 async def test_a_check_whose_id_another_service_has_chosen() -> None:
     """Whoever may write one service keeps no other from its checks."""
     served = await registered({"Name": "db", "Check": {"CheckID": "service:web", "TTL": "1m"}})
-    web = with_rights(served, "web", {"service": {"web": "write"}})
+    web = with_permissions(served, "web", {"service": {"web": "write"}})
     got = await served.ask("PUT", "/v1/agent/service/register", {"Name": "web", "Check": {"TTL": "1m"}}, web)
     assert got.status == 200
     assert set((await served.ask("GET", CHECKS, headers=web)).json) == {"service:web:web"}
@@ -526,7 +526,7 @@ async def test_a_check_whose_id_another_service_has_chosen() -> None:
 async def test_no_id_with_the_services_own_behind_it_takes_a_check_from_another_service() -> None:
     served = await registered({"Name": "db", "ID": "db:1", "Check": {"TTL": "1m"}})
     before = (await served.get(CHECKS)).json
-    web = with_rights(served, "web", {"service": {"web": "write"}})
+    web = with_permissions(served, "web", {"service": {"web": "write"}})
     mine = {"Name": "web", "ID": "1", "Check": {"CheckID": "service:db", "TTL": "1h"}}
     assert (await served.ask("PUT", "/v1/agent/service/register", mine, web)).status == 200
     root = {"X-Consul-Token": "root"}
@@ -563,7 +563,7 @@ async def test_rights_are_judged_by_what_is_there_when_a_change_takes_effect(
 ) -> None:
     """Other registrations may have come before, while this one waited for the disk. Without a path: over the local socket."""
     served = await registered({"Name": "web"}, {"Name": "web", "ID": "old", "Check": {"CheckID": "old", "TTL": "1h"}})
-    web = with_rights(served, "web", {"service": {"web": "write", "db": "read"}})
+    web = with_permissions(served, "web", {"service": {"web": "write", "db": "read"}})
     registrar = served.agent.registrar
     change, registry = registrar.change, served.agent.registry
 
@@ -588,7 +588,7 @@ async def test_the_agents_own_token(served: Served) -> None:
     off = await served.put("/v1/agent/token/default", {"Token": "t"})
     assert (off.status, off.text) == (401, "ACL support disabled")
     served.agent.acl_enabled = True
-    node = with_rights(served, "node", {"agent": {"here": "write"}})
+    node = with_permissions(served, "node", {"agent": {"here": "write"}})
     assert (await served.ask("PUT", "/v1/agent/token/bogus", {"Token": "t"}, node)).status == 404
     assert (await served.ask("PUT", "/v1/agent/token/default", {"Token": "t"}, node)).status == 200
     assert (await served.put("/v1/agent/token/default", {"Token": "t"})).status == 403

@@ -1,0 +1,203 @@
+"""Former names of public modules, classes, functions, arguments and settings.
+
+Programs and configuration files that use a former name keep working. The rest of the source uses
+only the current names: an import hook adds the aliases of a module when that module is imported.
+
+    from coordd.pause import Pause          # is coordd.backoff.Backoff
+    client.lock("job", places=3)            # is client.lock("job", limit=3)
+
+`tests/compat/test_released_api.py` checks that no released name is missing.
+"""
+
+import functools
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from importlib import import_module
+from importlib.machinery import ModuleSpec
+from importlib.util import find_spec
+from types import ModuleType
+from typing import Any
+
+SETTINGS: Mapping[str, str] = {
+    "beat_interval_ms": "heartbeat_interval_ms",
+    "beat_timeout_ms": "heartbeat_timeout_ms",
+    "election_most_ms": "election_max_ms",
+    "least_answered_percent": "min_answered_percent",
+    "meeting_address": "join_address",
+    "packed_bytes": "packet_cache_bytes",
+    "packed_entries": "packet_cache_entries",
+}
+"""Settings of servers and agents, in files and in environment variables."""
+
+MODULES: Mapping[str, str] = {
+    "coordd.client._async.kept": "coordd.client._async.ephemeral",
+    "coordd.client._sync.kept": "coordd.client._sync.ephemeral",
+    "coordd.client.homes": "coordd.client.routing",
+    "coordd.client.numbering": "coordd.client.sequencing",
+    "coordd.client.over_http": "coordd.client.http_client",
+    "coordd.client.repeated_reads": "coordd.client.long_poll",
+    "coordd.client.turns": "coordd.client.runs",
+    "coordd.client.with_tasks": "coordd.client._async",
+    "coordd.client.with_threads": "coordd.client._sync",
+    "coordd.messages.copies": "coordd.messages.mirror",
+    "coordd.messages.founding": "coordd.messages.bootstrap",
+    "coordd.messages.history": "coordd.messages.metrics_history",
+    "coordd.messages.homes": "coordd.messages.shard_map",
+    "coordd.messages.later_fields": "coordd.messages.versioned_fields",
+    "coordd.messages.meeting": "coordd.messages.join",
+    "coordd.messages.troubles": "coordd.messages.diagnosis",
+    "coordd.pause": "coordd.backoff",
+}
+"""Modules and packages. The longest matching prefix of a module's name is replaced."""
+
+NAMES: Mapping[str, Mapping[str, str]] = {
+    "coordd.backoff": {"Pause": "Backoff"},
+    "coordd.backoff:Backoff": {"spread": "next_with_jitter"},
+    "coordd.backoff:Backoff.__init__()": {"least": "minimum", "most": "maximum"},
+    "coordd.backoff:time_to_work()": {"most": "maximum"},
+    "coordd.client": {"Ask": "ClientRequest"},
+    "coordd.client._async.requests:AsyncRequests.lock()": {
+        "beside": "same_session_as",
+        "places": "limit",
+        "refuse_circle": "detect_deadlock",
+    },
+    "coordd.client._async.work_queue:AsyncWorkQueue.__init__()": {"pause": "backoff"},
+    "coordd.client.any_client:AnySubscribed": {"end": "close"},
+    "coordd.client.blocking:Subscribed": {"end": "close"},
+    "coordd.client.calls": {"demand_crossing": "require_crossing"},
+    "coordd.client.long_poll": {"RepeatedReads": "LongPoll"},
+    "coordd.client.long_poll:LongPoll": {"end": "close"},
+    "coordd.client.renewals": {"MOST_TOGETHER": "MAX_TOGETHER"},
+    "coordd.client.request_types": {
+        "Ask": "ClientRequest",
+        "demand_readable": "require_readable",
+        "elsewhere": "remote",
+    },
+    "coordd.client.servers:Doubt": {"end": "close"},
+    "coordd.errors": {"FutureError": "FutureRevisionError"},
+    "coordd.messages.codec": {"asked_elsewhere": "asked_remote"},
+    "coordd.messages.coordinate": {"LEAST_HEIGHT": "MIN_HEIGHT", "MOST_ERROR": "MAX_ERROR"},
+    "coordd.messages.keyspace": {"MOST_OPERATIONS": "MAX_OPERATIONS"},
+    "coordd.messages.lock": {"MOST_LOCKS": "MAX_LOCKS"},
+    "coordd.messages.mirror": {"MOST_EPOCHS": "MAX_EPOCHS", "MOST_TROUBLE": "MAX_TROUBLE"},
+    "coordd.messages.timeline": {"MOST_ROWS": "MAX_ROWS"},
+    "coordd.messages.value_count": {"MOST_VALUES": "MAX_VALUES"},
+    "coordd.testing.cluster:Cluster": {"folder": "directory"},
+    "coordd.testing.cluster:Server": {"cut": "partition"},
+    "coordd.testing.programs:LocalAgent.__init__()": {"folder": "directory"},
+    "coordd.testing.programs:LocalProgram": {"folder": "directory"},
+    "coordd.testing.programs:LocalProgram.__init__()": {"folder": "directory"},
+    "coordd.testing.programs:LocalServer.__init__()": {"folder": "directory"},
+}
+"""Names in a module (`module`), members of a class (`module:Class`), and keyword arguments of a
+function (`module:function()`). The entries of `_async` also apply to the generated `_sync`."""
+
+
+def install() -> None:
+    """Add the import hook."""
+    sys.meta_path.insert(0, _Finder())
+
+
+def current_module(name: str) -> str:
+    """Return the current name of a module."""
+    prefixes = (former for former in MODULES if f"{name}.".startswith(f"{former}."))
+    former = max(prefixes, key=len, default="")
+    return MODULES[former] + name.removeprefix(former) if former else name
+
+
+@functools.cache
+def _by_module() -> dict[str, dict[str, Mapping[str, str]]]:
+    """Return `NAMES` by module and by the path within it."""
+    modules: dict[str, dict[str, Mapping[str, str]]] = {}
+    for key, names in NAMES.items():
+        module, _, path = key.partition(":")
+        modules.setdefault(module, {})[path] = names
+        if "._async." in module:
+            blocking = {old.removeprefix("Async"): new.removeprefix("Async") for old, new in names.items()}
+            modules.setdefault(module.replace("._async.", "._sync."), {})[path.removeprefix("Async")] = blocking
+    return modules
+
+
+class _Finder:
+    """Resolves former module names, and has modules with aliases loaded by `_AliasingLoader`."""
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        if not name.startswith("coordd."):
+            return None
+        if (current := current_module(name)) != name:
+            return ModuleSpec(name, _RenamedModuleLoader(current)) if find_spec(current) else None  # type: ignore[arg-type]
+        if name not in _by_module():
+            return None
+        others = (finder for finder in sys.meta_path if not isinstance(finder, _Finder))
+        spec = next(filter(None, (finder.find_spec(name, path, target) for finder in others)), None)
+        if spec is not None:
+            spec.loader = _AliasingLoader(spec.loader)  # type: ignore[assignment]
+        return spec
+
+
+class _RenamedModuleLoader:
+    """Makes a former name refer to the same module object as the current name."""
+
+    def __init__(self, current: str) -> None:
+        self._current = current
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        return None
+
+    def exec_module(self, module: ModuleType) -> None:
+        sys.modules[module.__name__] = import_module(self._current)
+
+
+class _AliasingLoader:
+    """Loads a module with its ordinary loader, and then adds its aliases."""
+
+    def __init__(self, loader: Any) -> None:
+        self._loader = loader
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loader, name)
+
+    def exec_module(self, module: ModuleType) -> None:
+        self._loader.exec_module(module)
+        for path, names in sorted(_by_module()[module.__name__].items(), key=lambda entry: not entry[0].endswith("()")):
+            _add_aliases(module, path, names)
+
+
+def _add_aliases(module: ModuleType, path: str, names: Mapping[str, str]) -> None:
+    if path.endswith("()"):
+        class_name, _, name = path.removesuffix("()").rpartition(".")
+        owner = getattr(module, class_name) if class_name else module
+        setattr(owner, name, _with_keywords(getattr(owner, name), names))
+        return
+    for former, current in names.items():
+        if path:
+            setattr(getattr(module, path), former, _Member(current))
+        else:
+            setattr(module, former, getattr(module, current))
+
+
+class _Member:
+    """A descriptor that forwards to a method or attribute with another name."""
+
+    def __init__(self, current: str) -> None:
+        self._current = current
+
+    def __get__(self, instance: object, owner: type) -> Any:
+        return getattr(owner, self._current, self) if instance is None else getattr(instance, self._current)
+
+    def __set__(self, instance: object, value: object) -> None:
+        setattr(instance, self._current, value)
+
+
+def _with_keywords(function: Callable[..., Any], names: Mapping[str, str]) -> Callable[..., Any]:
+    """Wrap a function so that it also accepts the former names of its arguments."""
+
+    @functools.wraps(function)
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        for former in names.keys() & kwargs.keys():
+            if names[former] in kwargs:
+                raise TypeError(f"{function.__qualname__}() got both {names[former]!r} and its alias {former!r}")
+            kwargs[names[former]] = kwargs.pop(former)
+        return function(*args, **kwargs)
+
+    return wrapper
