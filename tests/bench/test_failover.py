@@ -11,7 +11,7 @@ def test_an_acknowledgement_on_its_way_does_not_end_an_outage() -> None:
     assert end_of_silence(10.0, [10.4, 10.41]) == pytest.approx(0.4)
 
 
-def test_a_graceful_stop_is_judged_by_the_longest_silence_around_it() -> None:
+def test_graceful_stop_is_measured_by_the_longest_silence_around_it() -> None:
     assert longest_silence([1.0, 1.01, 1.09, 1.1]) == pytest.approx(0.08)
 
 

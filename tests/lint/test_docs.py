@@ -31,7 +31,7 @@ def test_every_test_that_a_page_names_exists() -> None:
     ] == []
 
 
-def test_the_page_on_scenarios_names_them_all() -> None:
+def test_scenario_readme_names_all_scenarios() -> None:
     _, _, table = (SCENARIOS / "README.md").read_text(encoding="utf-8").partition("\n## ")
     named = set(re.findall(r"`([a-z0-9_]+)`", table))
     assert {script.stem for script in SCENARIOS.glob("*.txt")} <= named

@@ -70,7 +70,7 @@ def test_functions_stay_short() -> None:
     assert set(MAY_BE_LONGER) <= found, "no exemption outlives its need"
 
 
-def test_no_folder_of_the_source_is_crowded() -> None:
+def test_no_source_directory_is_crowded() -> None:
     """`messages` and `client` stay flat, because programs import their modules."""
     entries = {
         (directory, module.relative_to(directory).parts[0])
@@ -106,7 +106,7 @@ def test_only_the_command_line_prints() -> None:
     assert not prints, "servers and agents log; they do not print"
 
 
-def test_nobody_can_miss_that_a_task_is_cancelled() -> None:
+def test_task_cancellation_cannot_be_lost() -> None:
     """`asyncio.wait_for` of Python 3.11 loses a cancellation that comes together with the result. `asyncio.timeout` does not."""
     found = [path for path in product_modules() if "asyncio.wait_for(" in path.read_text(encoding="utf-8")]
     assert not list(map(relative, found))
@@ -150,7 +150,7 @@ def test_a_daemon_loads_little_before_it_handles_signals() -> None:
 
 
 @pytest.mark.skipif(not (ROOT / ".git").exists(), reason="asks git which files belong to the project")
-def test_no_tracked_file_names_a_developers_folder() -> None:
+def test_no_tracked_file_names_a_developers_directory() -> None:
     tracked = subprocess.run(["git", "ls-files", "-z"], cwd=ROOT, capture_output=True, check=True, timeout=30).stdout
     files = [ROOT / os.fsdecode(name) for name in tracked.split(b"\0") if name]
     found = [
@@ -321,7 +321,7 @@ def plant(tree: Path, imports: list[Import]) -> None:
             file.write(f"import {imported}\n")
 
 
-def test_no_modules_import_each_other_in_a_circle() -> None:
+def test_no_import_cycles() -> None:
     """Nor by an import inside a function, or for the type checker alone. Raises: CycleError, which names them."""
     graph = grimp.build_graph(*PACKAGES, cache_dir=None)
     TopologicalSorter({module: graph.find_modules_directly_imported_by(module) for module in graph.modules}).prepare()

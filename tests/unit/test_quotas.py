@@ -32,7 +32,7 @@ STEPS = st.lists(st.tuples(st.sampled_from(CALLERS), st.integers(-6, 6)), max_si
 
 
 @given(STEPS, st.integers(1, 64))
-def test_nobody_takes_all_and_no_place_is_lost(steps: list[tuple[tuple[Caller, bool], int]], most: int) -> None:
+def test_no_caller_takes_all_and_no_slot_is_lost(steps: list[tuple[tuple[Caller, bool], int]], most: int) -> None:
     places, taken = Places(most, "reads"), Counter[Caller]()
     for (caller, trusted), count in steps:
         if count < 0:
@@ -73,7 +73,7 @@ def filled(places: Places, caller: Caller) -> int:
     return len(places) - before
 
 
-def test_one_client_without_a_token_keeps_nobody_out() -> None:
+def test_one_client_without_a_token_blocks_no_other() -> None:
     places = Places(64, "reads")
     assert [filled(places, ((UNAUTHENTICATED, ""), (OF_CONNECTION, number))) for number in range(3)] == [16, 0, 0]
     assert [filled(places, ((OF_TOKEN, "a"), (OF_CONNECTION, number))) for number in (7, 8)] == [16, 16]

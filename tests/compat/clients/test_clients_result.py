@@ -4,7 +4,7 @@ from tests.compat.clients.__main__ import FAILED, WORKS, overall
 from tests.compat.clients.packages import LEFT_OUT
 
 
-def test_a_client_that_was_left_out_is_told_and_one_that_failed_fails_all() -> None:
+def test_skipped_client_is_reported_and_a_failed_one_fails_the_run() -> None:
     assert overall({WORKS}) == WORKS
     assert overall({WORKS, LEFT_OUT}) == LEFT_OUT
     assert overall({WORKS, LEFT_OUT, FAILED}) == overall({WORKS, -9}) == FAILED

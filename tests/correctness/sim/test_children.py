@@ -45,7 +45,7 @@ def test_children_work_fail_and_take_too_long(jobs: int, hangs: bool) -> None:
     assert "ValueError: four" in done.stderr
 
 
-def test_whoever_leaves_early_leaves_no_child_behind() -> None:
+def test_early_exit_leaves_no_child_process() -> None:
     text = (
         "import os, time\n"
         "from tests.correctness.sim.children import in_children\n"

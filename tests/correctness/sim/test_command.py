@@ -35,7 +35,7 @@ def test_missed_floors_are_named_and_fail_the_run(monkeypatch: pytest.MonkeyPatc
 
 
 @pytest.mark.usefixtures("no_floors")
-def test_a_run_that_is_too_slow_is_told_if_somebody_asks(capsys: Told) -> None:
+def test_slow_run_is_reported_on_request(capsys: Told) -> None:
     assert main([*SHORT, "--least-speed", "0.001"]) == 0
     assert main([*SHORT, "--least-speed", "1e9"]) == 1
     assert "too little: speed: " in capsys.readouterr().out

@@ -7,7 +7,7 @@ from tests.correctness.sim.mutation import planted
 from tests.correctness.sim.planted import LIMIT, hunt, recorded
 
 
-def test_there_are_enough_in_all_rooms() -> None:
+def test_all_packages_have_enough_planted_bugs() -> None:
     below = [name for name, bug in BUGS.items() if any(edit.where.startswith("coordd.storage") for edit in bug.edits)]
     served = [name for name, bug in BUGS.items() if any(edit.where.startswith("coordd.server") for edit in bug.edits)]
     assert len(BUGS) >= 30
@@ -24,7 +24,7 @@ def test_a_bug_fits_and_is_known_to_be_caught(name: str) -> None:
     assert catch.by.startswith("seed ")
 
 
-def test_nothing_is_recorded_of_bugs_that_are_no_more() -> None:
+def test_no_records_of_removed_bugs() -> None:
     assert set(recorded()) <= set(BUGS)
 
 

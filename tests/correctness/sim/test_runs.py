@@ -32,7 +32,7 @@ def test_small_clusters_work_too(servers: int) -> None:
 
 
 @pytest.mark.parametrize("servers", [2, 3, 5])
-def test_rule_77_servers_found_their_cluster_under_faults(servers: int) -> None:
+def test_rule_77_servers_bootstrap_their_cluster_under_faults(servers: int) -> None:
     for seed in range(1, 5):
         outcome = run(Options(seed, seconds=5, servers=servers, founding=True))
         assert not outcome.failure, f"{outcome.failure}\n{outcome.report}\n{replay_line(outcome.options)}"

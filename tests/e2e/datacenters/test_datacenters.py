@@ -102,7 +102,7 @@ def datacenters(client: Client) -> Datacenters:
     return request_types.expect(client.request(DatacentersRequest()), Datacenters)
 
 
-def test_a_cut_line_ends_requests_at_once_and_costs_nothing_here(pair: tuple[Cluster, Cluster]) -> None:
+def test_partition_fails_remote_requests_at_once_and_costs_nothing_locally(pair: tuple[Cluster, Cluster]) -> None:
     one, other = pair
     with one.client(timeout=PATIENCE) as here, other.client(timeout=PATIENCE) as remote:
         remote.kv_put("a", "1")
@@ -167,7 +167,7 @@ def test_with_access_control_only_what_was_named_may_be_read(tmp_path: Path) -> 
             assert client.kv_get("secret") is None
 
 
-def test_who_may_give_no_rights_joins_nobody(tmp_path: Path) -> None:
+def test_granting_permissions_in_a_join_requires_acl_write(tmp_path: Path) -> None:
     with named("dc1") as one, named("dc2") as other:
         coordctl(one, "datacenter", "invite", "--out", str(tmp_path / "file"))
         coordctl(other, "acl", "bootstrap", "--out", str(tmp_path / "root"))
@@ -228,7 +228,7 @@ def test_a_waiting_read_ends_with_the_change_there(pair: tuple[Cluster, Cluster]
         assert found.value.pairs[0].value == b"2"
 
 
-def test_who_waits_for_much_leaves_the_line_to_others_and_what_he_waits_for_ends_with_him(
+def test_heavy_waiter_leaves_link_capacity_to_others_and_its_waits_end_with_it(
     pair: tuple[Cluster, Cluster],
 ) -> None:
     one, other = pair
@@ -252,7 +252,7 @@ def test_who_waits_for_much_leaves_the_line_to_others_and_what_he_waits_for_ends
         wait_for(lambda: watches() == before, "the end of all that waited")
 
 
-def test_a_service_there_is_known_while_the_line_is_cut_and_after_a_restart(pair: tuple[Cluster, Cluster]) -> None:
+def test_remote_service_is_known_during_a_partition_and_after_a_restart(pair: tuple[Cluster, Cluster]) -> None:
     one, other = pair
     asked = elsewhere_body("dc2", Read(ServiceHealth("web"), "stale"), "web")
 
@@ -278,9 +278,7 @@ def test_a_service_there_is_known_while_the_line_is_cut_and_after_a_restart(pair
         assert again.age_ms > cut.age_ms
 
 
-def test_a_template_has_the_last_value_from_there_while_the_line_is_cut(
-    pair: tuple[Cluster, Cluster], tmp_path: Path
-) -> None:
+def test_template_keeps_the_last_remote_value_during_a_partition(pair: tuple[Cluster, Cluster], tmp_path: Path) -> None:
     one, other = pair
     source, made = tmp_path / "in.ctmpl", tmp_path / "made"
     source.write_text('{{ key "a@dc2" }} {{ key "a@dc1" }}')
@@ -341,7 +339,7 @@ class Site(ServerCluster):
         server.start()
 
 
-def test_a_site_that_restarts_with_other_addresses_tells_them_to_the_other_one(tmp_path: Path) -> None:
+def test_site_that_restarts_with_other_addresses_announces_them(tmp_path: Path) -> None:
     with Site(tmp_path / "one", "dc1") as one, Site(tmp_path / "two", "dc2") as two:
         for site in (one, two):
             site.bootstrap()

@@ -64,7 +64,7 @@ class Writer(threading.Thread):
             self.acknowledged.append(number)
 
 
-def test_a_prefix_is_followed_through_a_cut_and_kills_at_both_ends(pair: tuple[Cluster, Cluster]) -> None:
+def test_prefix_is_mirrored_through_a_partition_and_kills_at_both_ends(pair: tuple[Cluster, Cluster]) -> None:
     one, other = pair
     with one.client(timeout=PATIENCE) as client:
         for number in range(100):
@@ -133,7 +133,7 @@ def test_a_restored_backup_deletes_nothing_without_a_question(tmp_path: Path, pa
         assert aside == {f"app/{number}": "new" for number in range(3, 20)}
 
 
-def test_a_prefix_is_followed_only_if_it_can_be_copied(tmp_path: Path) -> None:
+def test_prefix_is_followed_only_if_it_can_be_mirrored(tmp_path: Path) -> None:
     with named("dc1") as one, named("dc2") as other:
         coordctl(one, "datacenter", "invite", "--out", str(tmp_path / "file"))
         coordctl(other, "datacenter", "join", str(tmp_path / "file"))

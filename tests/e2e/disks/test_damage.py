@@ -111,7 +111,7 @@ def test_a_state_that_is_gone(small: ServerCluster) -> None:
     holds_what_was_written(small, victim)
 
 
-def test_a_damaged_state_is_made_anew_from_a_log_that_is_whole(tmp_path: Path) -> None:
+def test_damaged_state_is_rebuilt_from_an_intact_log(tmp_path: Path) -> None:
     """Nothing of the log was dropped yet, so nobody needs to be asked."""
     with ServerCluster(tmp_path / "cluster") as cluster:
         cluster.bootstrap()
@@ -126,7 +126,7 @@ def test_a_damaged_state_is_made_anew_from_a_log_that_is_whole(tmp_path: Path) -
         assert len({each["state_digest"] for each in cluster.converged()}) == 1
 
 
-def test_a_damaged_log_is_refilled_on_an_operators_order(small: ServerCluster) -> None:
+def test_damaged_log_is_resynced_on_an_operators_order(small: ServerCluster) -> None:
     victim = small.followers()[0]
     assert victim.stop() == 0
     with closing(sqlite3.connect(victim.data / "raft.db")) as connection, connection:
@@ -146,7 +146,7 @@ def test_a_damaged_log_is_refilled_on_an_operators_order(small: ServerCluster) -
     holds_what_was_written(small, victim)
 
 
-def test_nobody_could_refill_a_server_without_others(tmp_path: Path) -> None:
+def test_sole_server_cannot_be_resynced(tmp_path: Path) -> None:
     with ServerCluster(tmp_path / "cluster", 1) as cluster:
         [server] = cluster.servers
         command = [sys.executable, "-c", "from coordd.server.main import main; main()", "--config", str(server.config)]

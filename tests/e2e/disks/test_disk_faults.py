@@ -155,7 +155,7 @@ def test_what_cannot_be_stored_ends_the_process(
         progress(writers)
 
 
-def test_what_cannot_be_stored_at_the_end_is_told_too(faulty: Faulty) -> None:
+def test_storage_failure_at_shutdown_is_reported(faulty: Faulty) -> None:
     with faulty.load():
         victim = faulty.server("follower")
         since = len(victim.log)
@@ -218,7 +218,7 @@ def test_a_leader_whose_disk_hangs_is_replaced(faulty: Faulty, pattern: str) -> 
         ("read", "identity.json"),
     ],
 )
-def test_a_file_that_cannot_be_read_is_no_start(faulty: Faulty, operation: str, pattern: str) -> None:
+def test_unreadable_file_prevents_the_start(faulty: Faulty, operation: str, pattern: str) -> None:
     with faulty.load():
         victim = faulty.server("follower")
         victim.kill()

@@ -163,7 +163,7 @@ def test_a_disk_full_of_keys_is_emptied_by_deleting_them(tmp_path: Path, servers
             wait_for(lambda each=each: (cluster.info(each) or {}).get("disk_full") is False, "the end of the need")  # type: ignore[misc]
 
 
-def test_a_disk_full_of_services_has_room_for_new_ones_once_half_are_gone(tmp_path: Path) -> None:
+def test_disk_full_of_services_accepts_new_ones_once_half_are_removed(tmp_path: Path) -> None:
     with small_disks(tmp_path, 3, 32) as cluster, cluster.client(timeout=5.0) as client:
         meta = {f"m{number}": "x" * 500 for number in range(30)}
         names = [f"s{number}" for number in range(2000)]

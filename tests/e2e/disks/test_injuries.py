@@ -58,7 +58,7 @@ def patient(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Patient]:
 
 
 @pytest.mark.timeout(600)
-def test_bits_flip_and_nothing_wrong_is_told(patient: Patient, chance: random.Random) -> None:
+def test_bit_flips_never_cause_a_wrong_answer(patient: Patient, chance: random.Random) -> None:
     campaign = Campaign(patient, chance)
     for kind, count in FLIPS.items():
         campaign.flip(kind, count)
@@ -68,7 +68,7 @@ def test_bits_flip_and_nothing_wrong_is_told(patient: Patient, chance: random.Ra
 
 
 @pytest.mark.timeout(600)
-def test_bits_flip_in_a_snapshot_and_nothing_wrong_is_told(chance: random.Random, tmp_path: Path) -> None:
+def test_bit_flips_in_a_snapshot_never_cause_a_wrong_answer(chance: random.Random, tmp_path: Path) -> None:
     with snapshot_patient(tmp_path / "snapshots", chance) as patient:
         campaign = Campaign(patient, chance)
         campaign.flip_snapshots(IN_SNAPSHOTS)
@@ -77,7 +77,7 @@ def test_bits_flip_in_a_snapshot_and_nothing_wrong_is_told(chance: random.Random
     assert campaign.faults == 0
 
 
-def test_a_flip_is_told_where_nothing_is_checked(tmp_path: Path) -> None:
+def test_bit_flip_is_detected_where_nothing_is_checksummed(tmp_path: Path) -> None:
     """The digest of the state's rows is planted off: what the disk made of them is served."""
 
     def flip_a_value(directory: Path) -> str:
@@ -133,7 +133,7 @@ def test_a_trial_in_which_nothing_was_flipped_is_none(
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_file_cut_short(patient: Patient, chance: random.Random, kind: str) -> None:
+def test_truncated_file(patient: Patient, chance: random.Random, kind: str) -> None:
     campaign = Campaign(patient, chance)
     for length in (0, -1, *[None] * CUTOFFS):
 

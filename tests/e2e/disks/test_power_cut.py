@@ -71,7 +71,7 @@ def forgetful(cluster: ServerCluster, directory: Path) -> list[str]:
 
 
 @pytest.mark.timeout(300 + 30 * CUTS)
-def test_no_power_cut_loses_an_acknowledged_write(tmp_path: Path) -> None:
+def test_power_failure_loses_no_acknowledged_write(tmp_path: Path) -> None:
     seed = random.SystemRandom().getrandbits(32)
     print(f"seed {seed}")
     chance = random.Random(seed)

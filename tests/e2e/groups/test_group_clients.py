@@ -100,7 +100,7 @@ class Writer(threading.Thread):
             self.failure = error
 
 
-def test_nobody_notices_that_his_keys_move(world: World) -> None:
+def test_moving_keys_is_invisible_to_clients(world: World) -> None:
     world.main.kv_put("app/1", b"stays")
     ways: list[Callable[[str, bytes], object]] = [
         world.main.kv_put,
@@ -153,7 +153,7 @@ def finish(writers: list[Writer]) -> dict[str, bytes]:
     return {writer.key: b"%d" % writer.number for writer in writers}
 
 
-def test_who_waits_for_a_change_hears_of_it_in_the_group(world: World) -> None:
+def test_blocking_read_sees_a_change_in_the_group(world: World) -> None:
     key = f"{MOVED}1"
     world.main.kv_put(key, b"old")
     views: list[View] = []
@@ -179,7 +179,7 @@ def test_who_waits_for_a_change_hears_of_it_in_the_group(world: World) -> None:
         one.close()
 
 
-def test_who_follows_changes_is_told_that_the_keys_have_moved(world: World) -> None:
+def test_change_follower_is_notified_that_the_keys_moved(world: World) -> None:
     changes = [client.changes(MOVED) for client in (world.main, world.local)]
     told: list[object] = []
 

@@ -102,7 +102,7 @@ def test_nothing_is_lost_when_servers_die_or_all_start_again(tmp_path: Path) -> 
             assert {pair.key: pair.value.decode() for pair in group.kv_list(METRICS)} == expected
 
 
-def test_the_first_cluster_says_what_a_token_may_do_in_a_group(tmp_path: Path) -> None:
+def test_root_cluster_decides_permissions_in_a_group(tmp_path: Path) -> None:
     with GroupCluster(tmp_path) as cluster:
         cluster.bootstrap()
         with cluster.client(token="root") as main:
@@ -155,7 +155,7 @@ def test_a_groups_server_ends_with_its_parent_however_that_ends(tmp_path: Path) 
         wait_for(lambda: not any(Path(f"/proc/{child}").exists() for child in children), "the end of the children")
 
 
-def test_a_group_is_founded_anew_like_its_first_cluster(tmp_path: Path) -> None:
+def test_group_is_rebootstrapped_like_its_root_cluster(tmp_path: Path) -> None:
     """Two of three disks are gone, and both clusters go on from the third. The keys can still move back."""
     with GroupCluster(tmp_path) as cluster:
         cluster.bootstrap()

@@ -53,7 +53,7 @@ def write(client: Client, key: str, value: bytes) -> None:
 
 
 @pytest.mark.timeout(300 + CHANGES)
-def test_every_change_is_told_once_and_in_order_whoever_is_hurt(cluster: Cluster) -> None:
+def test_every_change_arrives_once_and_in_order_under_faults(cluster: Cluster) -> None:
     """Leaders are killed, cut off and stopped, and the agent through which one program follows is killed."""
     agent = AgentProcess(cluster, "a")
     agent.start()

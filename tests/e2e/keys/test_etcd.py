@@ -128,7 +128,7 @@ def test_a_lease_is_a_session_and_takes_its_keys_along(cluster: ServerCluster, a
 
 
 @pytest.mark.timeout(300 + CHANGES)
-def test_a_watch_tells_every_change_once_whoever_is_hurt() -> None:
+def test_watch_sends_every_change_once_under_faults() -> None:
     """The leader is killed, and cut off from everybody; the agent is cut off from the leader, and killed. Only then the client
     begins anew, behind what it has seen."""
     seen, breaks = list[tuple[int, str]](), set[int]()
@@ -229,7 +229,7 @@ def _is_put(api: Api) -> bool:
         return False
 
 
-def test_users_have_the_rights_of_their_roles(api: Api) -> None:
+def test_users_have_the_permissions_of_their_roles(api: Api) -> None:
     """And so have their tokens everywhere else."""
     api.put("conf/a", "1")
     for path, document in (
@@ -300,7 +300,7 @@ def test_what_others_have_set_about_access_stays(cluster: ServerCluster, api: Ap
         assert (found.enabled, found.default) == (True, "allow")
 
 
-def test_rights_that_are_given_at_once_are_all_kept(api: Api) -> None:
+def test_concurrently_granted_permissions_are_all_kept(api: Api) -> None:
     """To one role, and to one user."""
     roles = [f"r{number}" for number in range(4)]
     for role in roles:

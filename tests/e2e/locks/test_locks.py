@@ -45,7 +45,7 @@ def newest_value(client: Client, key: str, value: bytes) -> None:
     wait_for(attempt, f"a put of {key}")
 
 
-def test_a_stopped_leader_gives_no_stale_value_or_grant_when_it_goes_on(cluster: ServerCluster) -> None:
+def test_paused_leader_gives_no_stale_value_or_grant_when_it_resumes(cluster: ServerCluster) -> None:
     with cluster.client() as client, cluster.client() as second:
         newest_value(client, "a", b"old")
         first = client.lock("job", ttl=TTL, wait=PATIENCE)

@@ -163,7 +163,7 @@ def begin_programs(cluster: Cluster, agent: AgentProcess, directory: Path) -> li
 
 
 @pytest.mark.timeout(300 + GRANTS)
-def test_no_two_who_exclude_each_other_have_a_lock(tmp_path: Path, clocks: mmap.mmap) -> None:
+def test_exclusive_holders_never_overlap(tmp_path: Path, clocks: mmap.mmap) -> None:
     seed = random.SystemRandom().getrandbits(32)
     print(f"seed {seed}")
     with Cluster(3) as cluster, ExitStack() as at_end:
@@ -220,11 +220,11 @@ def claim(id: str, since: float, until: float, token: int, **more: object) -> Cl
         ([claim("y/", 1, 2, 10, came=9, places=2), claim("x/", 3, 4, 12, queued=8, places=2)], []),
     ],
 )
-def test_the_verdict_sees_each_fault(claims: list[Claim], writes: list[Write]) -> None:
+def test_checker_detects_each_violation(claims: list[Claim], writes: list[Write]) -> None:
     assert lock_diary.faults(claims, writes)
 
 
-def test_the_verdict_lets_pass_what_is_right() -> None:
+def test_checker_accepts_valid_histories() -> None:
     claims = [
         claim("x/", 1, 3, 10, shared=True),
         claim("y/", 2, 4, 12, shared=True),

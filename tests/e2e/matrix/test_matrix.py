@@ -14,7 +14,7 @@ DOCS = Path(__file__).parents[3] / "docs"
 
 
 @pytest.mark.parametrize("accepted", sorted({row[3] for row in ACCEPTED}))
-def test_the_page_says_so(accepted: Page) -> None:
+def test_accepted_results_are_documented(accepted: Page) -> None:
     text = " ".join((DOCS / accepted.name).read_text(encoding="utf-8").split())
     assert accepted.words
     assert accepted.words in text
@@ -34,7 +34,7 @@ def test_accepted_outcomes_name_things_and_events_that_there_are() -> None:
         assert any(fnmatchcase(thing, things) for thing in THINGS)
 
 
-def test_what_no_page_accepts_is_a_fault() -> None:
+def test_undocumented_result_is_a_failure() -> None:
     assert "has lost it" in page("lease", "restored", "{}")
     assert page("key", "restored", "{}") == ""
     assert "Restart" in page("etcd-watch", "overtaken", "lost [5], twice []: n4n n6n")

@@ -33,7 +33,7 @@ def empty(server: ServerProcess) -> None:
     server.start()
 
 
-def test_a_server_with_an_empty_disk_is_taken_in_anew_and_nothing_is_lost(tmp_path: Path) -> None:
+def test_server_with_an_empty_disk_rejoins_and_nothing_is_lost(tmp_path: Path) -> None:
     with ServerCluster(tmp_path) as cluster:
         found(cluster, admit=True)
         writers = Writers([(one.client_address, one.keys.public) for one in cluster.servers], each=1)
@@ -53,7 +53,7 @@ def test_a_server_with_an_empty_disk_is_taken_in_anew_and_nothing_is_lost(tmp_pa
         assert not violations(books, read_all(cluster))
 
 
-def test_a_server_with_a_new_name_stands_by(tmp_path: Path) -> None:
+def test_server_with_a_new_name_becomes_a_standby(tmp_path: Path) -> None:
     with ServerCluster(tmp_path, 4) as cluster:
         share_secret(cluster)
         late = cluster.servers.pop()
@@ -67,7 +67,7 @@ def test_a_server_with_a_new_name_stands_by(tmp_path: Path) -> None:
         assert not cluster.members()[late.name].voter
 
 
-def test_the_earlier_life_is_told_that_it_was_removed(tmp_path: Path) -> None:
+def test_earlier_incarnation_learns_that_it_was_removed(tmp_path: Path) -> None:
     """Its disk comes back in another host."""
     with ServerCluster(tmp_path) as cluster:
         found(cluster, admit=True)

@@ -31,7 +31,7 @@ def set_up(cluster: ServerCluster) -> None:
 
 
 @pytest.mark.timeout(900)
-def test_two_of_five_die_one_after_the_other_and_nobody_acts(tmp_path: Path) -> None:
+def test_two_of_five_die_in_turn_without_operator_action(tmp_path: Path) -> None:
     with ServerCluster(tmp_path / "cluster", 5, "[raft]\nelection_ms = 1000") as cluster:
         set_up(cluster)
         assert voters(cluster) == {"s1", "s2", "s3", "s4", "s5"}

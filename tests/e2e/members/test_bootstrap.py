@@ -78,7 +78,7 @@ def test_servers_that_come_back_with_other_addresses_all_at_once_find_each_other
         )
 
 
-def test_rule_77_there_is_one_cluster_though_all_are_told_to_found_it_and_are_killed(tmp_path: Path) -> None:
+def test_rule_77_concurrent_bootstraps_with_kills_create_one_cluster(tmp_path: Path) -> None:
     """Each is killed as soon as its log says anything about it, and again after a while."""
     with ServerCluster(tmp_path) as cluster:
         for server in cluster.servers:
@@ -92,7 +92,7 @@ def test_rule_77_there_is_one_cluster_though_all_are_told_to_found_it_and_are_ki
         assert len(clusters(cluster)) == 1
 
 
-def test_another_server_than_the_founder_may_be_told(tmp_path: Path) -> None:
+def test_bootstrap_may_be_requested_at_another_server(tmp_path: Path) -> None:
     with ServerCluster(tmp_path) as cluster:
         cluster.start()
         with cluster.client(only=cluster.servers[2]) as client:
@@ -111,7 +111,7 @@ def joining(cluster: ServerCluster, names: list[str], secret: ClusterSecret) -> 
     return agent
 
 
-def test_agents_and_programs_go_on_with_a_cluster_that_was_founded_anew(tmp_path: Path) -> None:
+def test_agents_and_programs_continue_with_a_rebootstrapped_cluster(tmp_path: Path) -> None:
     """All disks are lost, and the servers' keys with them."""
     with ServerCluster(tmp_path) as cluster:
         names, secret = share_secret(cluster)

@@ -15,7 +15,7 @@ DIE_AT_WRITE = [
 
 
 @pytest.mark.parametrize(("name", "number"), [("s1", 1), ("s1", 2), ("s2", 1), ("s2", 2)])
-def test_rule_77_a_server_dies_as_soon_as_it_has_promised_or_agreed(tmp_path: Path, name: str, number: int) -> None:
+def test_rule_77_server_dies_right_after_its_promise_or_accept(tmp_path: Path, name: str, number: int) -> None:
     """Nobody has heard of its promise, or of the configuration that the founder has written."""
     with ServerCluster(tmp_path) as cluster:
         share_secret(cluster)

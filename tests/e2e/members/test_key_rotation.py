@@ -125,7 +125,7 @@ def test_the_only_server_gets_a_new_key(tmp_path: Path) -> None:
         change_key(cluster, server)
 
 
-def test_who_was_away_while_all_others_got_new_keys_finds_them_by_its_file(cluster: ServerCluster) -> None:
+def test_server_absent_during_key_rotation_finds_the_others_by_its_file(cluster: ServerCluster) -> None:
     wait_for(lambda: (cluster.info(cluster.leader()) or {}).get("feature_level", 0) >= 2, "feature level 2")
     away, *others = cluster.servers
     assert away.stop() == 0

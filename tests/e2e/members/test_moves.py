@@ -76,7 +76,7 @@ def test_a_server_with_another_client_port_is_found_once_it_leads(cluster: Serve
     clients_are_told(cluster)
 
 
-def test_rule_78_a_server_that_has_moved_is_answered_by_those_who_did_not_know_it(cluster: ServerCluster) -> None:
+def test_rule_78_moved_server_is_answered_by_servers_that_did_not_know_its_address(cluster: ServerCluster) -> None:
     """First by the one with which it is a majority, then by one that was away meanwhile."""
     moving, other, away = cluster.servers
     away.stop()

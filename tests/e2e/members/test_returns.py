@@ -48,7 +48,7 @@ def test_a_server_follows_a_leader_that_came_while_it_was_away(cluster: ServerCl
         put(client, "by two of three", b"1")
 
 
-def test_a_server_that_knows_nobody_alive_asks_those_of_its_file(cluster: ServerCluster) -> None:
+def test_server_that_knows_no_live_member_tries_those_in_its_file(cluster: ServerCluster) -> None:
     old, leaving, away = cluster.servers
     lead(cluster, old)
     away.stop()
@@ -60,7 +60,7 @@ def test_a_server_that_knows_nobody_alive_asks_those_of_its_file(cluster: Server
         put(client, "by two of three", b"1")
 
 
-def test_a_server_whose_log_is_refilled_lets_in_a_leader_that_its_file_does_not_name(cluster: ServerCluster) -> None:
+def test_resyncing_server_accepts_a_leader_that_its_file_does_not_name(cluster: ServerCluster) -> None:
     old, leaving, away = cluster.servers
     lead(cluster, old)
     new = replaced(cluster, leaving)
@@ -73,7 +73,7 @@ def test_a_server_whose_log_is_refilled_lets_in_a_leader_that_its_file_does_not_
         put(client, "by two of three", b"1")
 
 
-def test_the_only_other_server_is_elected_to_refill_one_that_forgot(tmp_path: Path) -> None:
+def test_only_other_server_is_elected_to_resync_one_that_lost_entries(tmp_path: Path) -> None:
     """It had lost its quorum meanwhile, and needs the vote of whom it is to help."""
     with ServerCluster(tmp_path / "cluster", 2) as cluster:
         cluster.bootstrap()
@@ -89,7 +89,7 @@ def test_the_only_other_server_is_elected_to_refill_one_that_forgot(tmp_path: Pa
             put(client, "by both", b"1")
 
 
-def test_a_server_with_an_empty_folder_says_what_the_cluster_wants_of_it(cluster: ServerCluster) -> None:
+def test_server_with_an_empty_data_dir_logs_what_the_cluster_requires(cluster: ServerCluster) -> None:
     """As one that lost its disk, and as one that was removed before. One that was only told to forget its log needs nothing."""
     away = cluster.followers()[0]
 
@@ -116,7 +116,7 @@ def test_a_server_with_an_empty_folder_says_what_the_cluster_wants_of_it(cluster
     assert "bootstrap" not in removed
 
 
-def test_who_is_left_without_a_majority_says_so(cluster: ServerCluster) -> None:
+def test_server_without_a_quorum_logs_it(cluster: ServerCluster) -> None:
     """Again after a minute, if it has missed one of them first."""
     left, *lost = cluster.servers
     for server in lost:

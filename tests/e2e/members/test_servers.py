@@ -62,7 +62,7 @@ def is_voter(cluster: ServerCluster, server: ServerProcess) -> bool:
 # --- a cluster comes to be ------------------------------------------------------------------------------------------
 
 
-def test_a_cluster_is_founded_once(cluster: ServerCluster) -> None:
+def test_cluster_is_bootstrapped_once(cluster: ServerCluster) -> None:
     with cluster.client() as client:
         bootstrapped = client.servers()
         put(client, "a", b"1")
@@ -81,7 +81,7 @@ def test_a_cluster_is_founded_once(cluster: ServerCluster) -> None:
         assert pair.value == b"1"
 
 
-def test_nobody_leads_before_the_founding_and_it_waits_for_everybody(tmp_path: Path) -> None:
+def test_no_leader_before_bootstrap_which_waits_for_all_servers(tmp_path: Path) -> None:
     with ServerCluster(tmp_path) as cluster:
         first, second, third = cluster.servers
         first.start()
@@ -235,7 +235,7 @@ def test_a_member_is_not_added_again(cluster: ServerCluster) -> None:
         retried(client, request_types.request(addition(cluster.servers[0])))
 
 
-def test_who_does_not_say_hello_is_not_added(cluster: ServerCluster) -> None:
+def test_server_that_sends_no_hello_is_not_added(cluster: ServerCluster) -> None:
     keys = generate()
     nobody = AddServerRequest("s9", "127.0.0.1:1", "127.0.0.1:2", keys.public)
     with cluster.client() as client:
@@ -246,7 +246,7 @@ def test_who_does_not_say_hello_is_not_added(cluster: ServerCluster) -> None:
 
 
 @pytest.mark.parametrize("who", ["follower", "leader"])
-def test_a_removed_server_says_so_and_disturbs_nobody(cluster: ServerCluster, who: str) -> None:
+def test_removed_server_logs_it_and_does_not_disrupt_the_cluster(cluster: ServerCluster, who: str) -> None:
     leader = cluster.leader()
     leaving = leader if who == "leader" else cluster.followers()[0]
     with cluster.client() as client:
@@ -280,7 +280,7 @@ def test_leadership_goes_to_whom_it_is_given(cluster: ServerCluster) -> None:
         retried(client, request_types.request(TransferRequest("s9")))
 
 
-def test_a_client_told_of_one_server_outlives_it(cluster: ServerCluster) -> None:
+def test_client_configured_with_one_server_outlives_it(cluster: ServerCluster) -> None:
     told = cluster.servers[0]
     with cluster.client(only=told) as client:
         put(client, "a", b"1")
@@ -341,7 +341,7 @@ def test_a_blocking_read_wakes_when_its_key_changes(cluster: ServerCluster, exis
     assert [pair.value for pair in after.value.pairs] == [b"2"]
 
 
-def test_a_subscription_sees_changes_whoever_dies(cluster: ServerCluster) -> None:
+def test_subscription_sees_changes_whichever_server_dies(cluster: ServerCluster) -> None:
     """Each server is killed once, so the leader and the one at which the subscription lives are among them."""
     seen: dict[str, bytes] = {}
     errors: list[CoorddError] = []

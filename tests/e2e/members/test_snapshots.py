@@ -85,7 +85,7 @@ def shown(server: ServerProcess) -> int:
     return count
 
 
-def test_a_server_that_missed_too_much_is_refilled(small: ServerCluster) -> None:
+def test_server_that_missed_too_much_gets_a_snapshot(small: ServerCluster) -> None:
     fill(small, "early", 20)
     small.converged()
     absent = small.followers()[0]
@@ -135,7 +135,7 @@ def check_files(server: ServerProcess, applied: int) -> None:
     assert read(state, "SELECT CAST(value AS TEXT) FROM kv WHERE key = 'missed7'") == [("missed7" * 10,)]
 
 
-def test_a_server_killed_while_it_is_refilled_begins_again(small: ServerCluster) -> None:
+def test_server_killed_during_a_snapshot_transfer_starts_again(small: ServerCluster) -> None:
     fill(small, "early", 20)
     absent = small.followers()[0]
     last = metric(small, absent, "last_index")

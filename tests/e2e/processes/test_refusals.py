@@ -106,7 +106,7 @@ def test_a_port_in_use(used: ServerProcess, which: str) -> None:
         refused(used, IN_USE, address)
 
 
-def test_a_folder_in_use(used: ServerProcess, tmp_path: Path) -> None:
+def test_data_dir_in_use(used: ServerProcess, tmp_path: Path) -> None:
     """Another process has it: the same folder under another configuration's ports."""
     with ServerCluster(tmp_path / "other", 1) as other:
         rival = other.servers[0]
@@ -129,12 +129,12 @@ def used_ready(server: ServerProcess) -> None:
     wait_for(lambda: len(re.findall("event=ready", server.log)) >= 2, "the server to be ready again")
 
 
-def test_another_servers_folder(used: ServerProcess) -> None:
+def test_data_dir_of_another_server(used: ServerProcess) -> None:
     used.config.write_text(used.config.read_text().replace('"s1"', '"other"'))
     refused(used, STORAGE, str(used.data), "belongs to server s1")
 
 
-def test_another_clusters_folder(used: ServerProcess) -> None:
+def test_data_dir_of_another_cluster(used: ServerProcess) -> None:
     edit(used, 'cluster_name = "test"', 'cluster_name = "elsewhere"')
     refused(used, CONFIG, str(used.data), "elsewhere")
 

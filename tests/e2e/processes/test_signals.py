@@ -54,7 +54,7 @@ def test_hup_with_a_wrong_file_changes_nothing(cluster: ServerCluster) -> None:
     assert cluster.leader() is server
 
 
-def test_hup_tells_that_another_key_pair_waits_for_a_restart(cluster: ServerCluster) -> None:
+def test_sighup_logs_that_a_new_key_pair_needs_a_restart(cluster: ServerCluster) -> None:
     (server,) = cluster.servers
     (server.directory / "key").unlink()
     write_key_file(server.directory / "key", generate())

@@ -26,7 +26,7 @@ def test_a_full_log_disk_ends_no_server_and_no_election(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_log_that_nobody_reads_stops_no_server(tmp_path: Path, number: int) -> None:
+def test_unread_log_does_not_stop_a_server(tmp_path: Path, number: int) -> None:
     with full_pipe() as (_, writing), ServerCluster(tmp_path / "cluster", 1) as cluster:
         (server,) = cluster.servers
         server.error_output = writing

@@ -151,7 +151,7 @@ def test_a_healthy_service_stays_so_over_restarts_and_changes(agent: AgentProces
     assert seen == {"passing"}
 
 
-def test_long_output_is_cut_and_the_state_counts(agent: AgentProcess) -> None:
+def test_long_output_is_truncated_and_the_status_counts(agent: AgentProcess) -> None:
     agent.start()
     agent.register("web", status="passing")
     wait_for(lambda: checks(agent).get("service:web") == "passing", "the check")

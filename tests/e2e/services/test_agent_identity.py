@@ -102,7 +102,7 @@ def test_a_restarted_and_a_renamed_host_keep_their_services(hosts: Hosts) -> Non
     assert hosts.nodes() == {"h2"}
 
 
-def test_a_container_made_anew_follows_its_predecessor(hosts: Hosts) -> None:
+def test_recreated_container_takes_over_from_its_predecessor(hosts: Hosts) -> None:
     """It has an empty folder. While the first one lives, neither touches the other's services; its heartbeats count for nothing."""
     first = a_host(hosts)
     second = hosts.agent("second", "h1", "10.0.0.2")
@@ -123,7 +123,7 @@ def test_a_container_made_anew_follows_its_predecessor(hosts: Hosts) -> None:
     wait_for(lambda: hosts.has("h1", "10.0.0.2", "db") and hosts.passes("h1"), "the second in its place")
 
 
-def test_a_copied_machine_leaves_its_original_alone(hosts: Hosts) -> None:
+def test_cloned_machine_does_not_affect_its_original(hosts: Hosts) -> None:
     first = a_host(hosts)
     copy = hosts.agent("copy", "h1", "10.0.0.2")
     copy.copy_data_of(first)
@@ -150,7 +150,7 @@ def test_a_node_that_was_deregistered_by_mistake_is_back_at_its_next_heartbeat(h
     wait_for(lambda: hosts.has("h1", "10.0.0.1", "web") and hosts.passes("h1"), "h1 is back")
 
 
-def test_a_service_is_registered_by_the_right_of_its_owner(hosts: Hosts) -> None:
+def test_service_is_registered_with_its_owners_permission(hosts: Hosts) -> None:
     """As Consul's documentation advises, the agent's own token may write its node alone."""
 
     def token(secret: str, rules: dict[str, object]) -> None:

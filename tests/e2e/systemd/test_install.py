@@ -51,7 +51,7 @@ def leader(host: Host) -> str:
     return found[1] if found else ""
 
 
-def test_the_page_leads_to_a_cluster_with_a_service(installed: dict[str, Host]) -> None:
+def test_install_guide_leads_to_a_cluster_with_a_service(installed: dict[str, Host]) -> None:
     h1, alpha = installed["h1"], installed["alpha"]
     wait_for(lambda: "10.0.0.21" in h1.shell("coordctl resolve web.service.coord || true"), "web to be found")
 
@@ -62,7 +62,7 @@ def test_the_page_leads_to_a_cluster_with_a_service(installed: dict[str, Host]) 
     wait_for(lambda: roles() == ["leader", "voter", "voter"], "three servers, of which one leads")
 
 
-def test_an_ordinary_user_sees_what_his_token_may(installed: dict[str, Host]) -> None:
+def test_ordinary_user_sees_what_the_token_allows(installed: dict[str, Host]) -> None:
     """He can't use the agent's socket."""
     h1 = installed["h1"]
     h1.shell("useradd --create-home --shell /bin/bash ann")
@@ -114,7 +114,7 @@ def test_a_reload_uses_the_changed_file(installed: dict[str, Host]) -> None:
     wait_for(lambda: "active" in alpha.shell("systemctl is-active coordd || true").split(), "it to be ready again")
 
 
-def test_a_server_that_stands_still_is_started_again(installed: dict[str, Host]) -> None:
+def test_stalled_server_is_restarted(installed: dict[str, Host]) -> None:
     beta = installed["beta"]
     beta.shell(
         "mkdir -p /run/systemd/system/coordd.service.d\n"

@@ -18,7 +18,7 @@ pytestmark = [
 ]
 
 
-def test_a_folder_is_deleted_but_for_what_came_meanwhile(page: Page, cluster: Dev) -> None:
+def test_prefix_is_deleted_except_for_later_writes(page: Page, cluster: Dev) -> None:
     for key in ("old/a", "old/b/c", "old/d", "older"):
         cluster.coordctl("kv", "put", key, "1")
     page.open("keys/old/")
@@ -94,7 +94,7 @@ def test_tokens_are_made_and_say_why_they_may(driver: webdriver.Chrome, tmp_path
         assert HOSTILE not in page.text()
 
 
-def test_json_that_breaks_is_told_before_it_is_saved(page: Page, cluster: Dev) -> None:
+def test_invalid_json_is_reported_before_saving(page: Page, cluster: Dev) -> None:
     cluster.coordctl("kv", "put", "config/json", '{"a": 1}')
     page.open("keys/config/json")
     page.sees("Changed at index")
@@ -111,7 +111,7 @@ def test_json_that_breaks_is_told_before_it_is_saved(page: Page, cluster: Dev) -
     page.sees("Saved.")
 
 
-def test_an_address_is_copied_as_it_is_now(page: Page, cluster: Dev) -> None:
+def test_copied_address_is_the_current_one(page: Page, cluster: Dev) -> None:
     node = {"Node": "copied", "Address": "10.0.0.7"}
     cluster.put("/v1/catalog/register", node)
     page.open("nodes?filter=copied")

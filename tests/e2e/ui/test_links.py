@@ -138,7 +138,7 @@ def test_a_list_follows_again_once_the_button_is_released(page: Page, cluster: D
     check(cluster, "http", "passing", "many-080")
 
 
-def test_checks_that_fail_stand_first(page: Page, cluster: Dev) -> None:
+def test_failing_checks_come_first(page: Page, cluster: Dev) -> None:
     for name, status in (("a", "passing"), ("b", "warning"), ("c", "critical")):
         check(cluster, name, status)
     page.open("nodes/elsewhere")

@@ -13,7 +13,7 @@ pytestmark = [
 ]
 
 
-def test_everything_with_a_text_in_its_name_by_the_keyboard_alone(page: Page, cluster: Dev) -> None:
+def test_search_by_name_works_with_the_keyboard_alone(page: Page, cluster: Dev) -> None:
     cluster.coordctl("services", "register", "billing-web", "--port", "1")
     cluster.coordctl("kv", "put", "config/BILLING/limit", "1")
     cluster.put("/v1/catalog/register", {"Node": "billing-host", "Address": "10.0.0.7"})

@@ -49,7 +49,7 @@ def test_each_view(page: Page) -> None:
     page.sees("leader", "healthy", "Writes a second", "Time of a write", "Elections")
 
 
-def test_joined_datacenters_stand_below_the_servers(page: Page, cluster: Dev, tmp_path: Path) -> None:
+def test_joined_datacenters_are_listed_below_the_servers(page: Page, cluster: Dev, tmp_path: Path) -> None:
     invitation, prefix = tmp_path / "invitation", f"{HOSTILE}joined/"
     page.open("servers")
     page.sees("leader")
@@ -67,7 +67,7 @@ def test_joined_datacenters_stand_below_the_servers(page: Page, cluster: Dev, tm
 
 
 @pytest.mark.needs("nginx")
-def test_the_page_below_a_path_of_a_proxy(page: Page, cluster: Dev, tmp_path: Path) -> None:
+def test_ui_works_below_a_proxy_path(page: Page, cluster: Dev, tmp_path: Path) -> None:
     """As docs/web-ui.md configures nginx."""
     shown = re.search(r"```nginx\n(.*?)```", DOCS.read_text(encoding="utf-8"), re.DOTALL)
     assert shown is not None
@@ -195,7 +195,7 @@ def test_of_many_keys_the_first_are_shown_and_others_found_by_how_they_begin(pag
     wait_for(lambda: page.text("td").split() == [str(number) for number in range(240, 250)], "those that begin so")
 
 
-def test_what_somebody_has_opened_stays_open_while_the_rest_changes(page: Page, cluster: Dev) -> None:
+def test_expanded_rows_stay_open_while_the_rest_changes(page: Page, cluster: Dev) -> None:
     """The focus too."""
     page.open("services/web")
     page.sees("web")
@@ -207,7 +207,7 @@ def test_what_somebody_has_opened_stays_open_while_the_rest_changes(page: Page, 
     cluster.coordctl("checks", "pass", "service:web", "--note", HOSTILE)
 
 
-def test_what_is_not_well_stands_first_and_can_be_shown_alone(page: Page) -> None:
+def test_unhealthy_rows_come_first_and_can_be_filtered(page: Page) -> None:
     page.open("services")
     page.sees("1 critical")
     assert page.text("td a").split() == ["db", "consul", "web"]
@@ -258,7 +258,7 @@ def test_the_focus_is_where_it_was_after_saving(page: Page) -> None:
     assert page.driver.switch_to.active_element.text == "Compare and save…"
 
 
-def test_the_plots_know_the_time_before_the_page_was_opened(page: Page, cluster: Dev) -> None:
+def test_plots_include_the_time_before_the_ui_was_opened(page: Page, cluster: Dev) -> None:
     def samples() -> int:
         with urllib.request.urlopen(f"{page.address.removesuffix('ui/')}v1/coordd/servers") as answer:
             return len(json.load(answer)["History"])
@@ -288,7 +288,7 @@ def test_a_service_in_maintenance_is_not_down_and_says_why(page: Page, cluster: 
     page.sees("1 service down")
 
 
-def test_a_value_that_is_no_text_is_shown_in_bytes(page: Page, cluster: Dev) -> None:
+def test_binary_value_is_shown_as_bytes(page: Page, cluster: Dev) -> None:
     with Client(agent=cluster.agent, timeout=60) as client:
         client.kv_put("config/bytes", b"\x00\xffab")
     page.open("keys/config/bytes")
@@ -309,7 +309,7 @@ def test_a_narrow_screen_has_name_and_status_in_one_line(page: Page) -> None:
         page.driver.set_window_size(size["width"], size["height"])
 
 
-def test_a_token_sees_what_it_may_and_a_lost_connection_is_told(driver: webdriver.Chrome, tmp_path: Path) -> None:
+def test_token_sees_what_it_may_and_a_lost_connection_is_shown(driver: webdriver.Chrome, tmp_path: Path) -> None:
     with dev(tmp_path / "dev") as cluster:
         cluster.coordctl("services", "register", "web", "--port", "80")
         cluster.coordctl("services", "register", "secret", "--port", "80")

@@ -15,7 +15,7 @@ FILES = sorted(DIRECTORY.glob("*.tar.xz"))
 
 @pytest.mark.parametrize("file", FILES, ids=[file.name.partition(".")[0] for file in FILES])
 @pytest.mark.xdist_group("saved folders")  # their addresses stand in them
-def test_a_released_versions_folder_opens_whole(tmp_path: Path, file: Path) -> None:
+def test_data_dir_of_a_released_version_opens_whole(tmp_path: Path, file: Path) -> None:
     with SavedCluster(tmp_path) as cluster:
         cluster.unpack(file)
         cluster.start()

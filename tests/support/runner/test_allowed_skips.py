@@ -73,7 +73,7 @@ def test_outside_ci_skips_pass(tmp_path: Path, ci: str) -> None:
     assert code == pytest.ExitCode.OK, output
 
 
-def test_an_expected_failure_is_no_skip(tmp_path: Path) -> None:
+def test_expected_failure_is_not_a_skip(tmp_path: Path) -> None:
     source = "import pytest\n@pytest.mark.xfail(reason='known')\ndef test_fails(): assert False\n"
     code, output = run(tmp_path, source, "")
     assert code == pytest.ExitCode.OK, output

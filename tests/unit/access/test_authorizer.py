@@ -181,7 +181,7 @@ def test_ranges_of_keys_add_to_other_rules_and_lift_no_deny() -> None:
     assert not authorizer.allows("service", "b", "write")
 
 
-def test_who_may_only_write_a_range_may_not_read_it() -> None:
+def test_write_permission_on_a_range_does_not_allow_reading_it() -> None:
     authorizer = with_ranges(a_b="write-only", b_c="read", d="read")
     assert [authorizer.allows("key", "a", access) for access in ("read", "write")] == [False, True]
     assert [authorizer.allows("key", "b", access) for access in ("read", "write")] == [True, False]

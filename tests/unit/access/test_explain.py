@@ -60,7 +60,7 @@ def test_what_is_ruled_by_name_needs_one(text: str, told: str) -> None:
         split_resource(text)
 
 
-def test_who_loses_and_gains_what() -> None:
+def test_explains_which_tokens_lose_and_gain_permissions() -> None:
     told = losses(found(TOKEN, ROOT), "web", '{"key_prefix": {"app/": "read", "new/": "write"}}')
     assert [(one.accessor, one.change, one.right) for one in told] == [
         ("t", "loses", "key:write app/*"),

@@ -16,7 +16,7 @@ from tests.unit.agent.consul.served import Got
 
 @pytest.mark.timeout(900)  # thousands of requests
 @pytest.mark.asyncio
-async def test_who_may_do_what_is_as_the_page_says() -> None:
+async def test_permissions_match_the_docs() -> None:
     """A difference is a right that somebody has won or lost. If that was meant: python -m tests.unit.access.permission_matrix"""
     now, then = await permission_matrix.page(), permission_matrix.PAGE.read_text(encoding="utf-8")
     assert permission_matrix.permissions(now) ^ permission_matrix.permissions(then) == set()
@@ -28,7 +28,7 @@ def test_every_request_that_an_agent_answers_itself_is_asked() -> None:
 
 
 @pytest.mark.asyncio
-async def test_without_a_right_nothing_changes() -> None:
+async def test_nothing_changes_without_permission() -> None:
     """Whoever is told no has changed nothing either."""
     made = await permission_matrix.served()
     before = made.cluster.world.content(), made.agent.registry.registered

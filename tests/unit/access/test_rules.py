@@ -18,7 +18,7 @@ def test_every_part_is_read() -> None:
     )
 
 
-def test_a_range_of_keys_has_a_first_one_and_what_comes_behind_it() -> None:
+def test_key_range_has_a_start_and_an_exclusive_end() -> None:
     text = '{"key_range": {"a\\u0000c": "read", "d": "write-only", "e\\u0000": "write"}}'
     ranges = KeyRange("a", "c", "read"), KeyRange("d", "d\0", "write-only"), KeyRange("e", "", "write")
     assert parse_rules(text) == Rules(ranges=ranges)

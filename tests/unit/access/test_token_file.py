@@ -42,6 +42,6 @@ def test_a_secret_may_be_any_word(text: str) -> None:
 
 
 @pytest.mark.parametrize("text", ["two tokens", "a\nb", "secret a\nsecret b", "s\u00e9cret", "a\0b"])
-def test_what_is_no_single_token_is_refused(text: str) -> None:
+def test_anything_but_a_single_token_is_refused(text: str) -> None:
     with pytest.raises(ValueError, match="token"):
         secret_in(text)

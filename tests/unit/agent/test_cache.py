@@ -136,7 +136,7 @@ async def test_bytes_are_bounded() -> None:
         assert 10 < len(cache) < 1_000
 
 
-async def test_what_nobody_asks_for_ends_but_not_what_was_answered_elsewhere(clock: Clock) -> None:
+async def test_unused_views_expire_unless_the_packet_cache_answered_from_them(clock: Clock) -> None:
     async with caching(WEB, DB, idle_s=1) as (cluster, cache, changed):
         clock.now += 1.1
         cache.sweep({WEB})
@@ -146,7 +146,7 @@ async def test_what_nobody_asks_for_ends_but_not_what_was_answered_elsewhere(clo
         await eventually(lambda: cluster.watched() == {WEB})
 
 
-async def test_a_denied_subscription_keeps_the_view_and_does_not_hold_up_who_waits() -> None:
+async def test_denied_subscription_keeps_the_view_and_does_not_block_waiters() -> None:
     async with caching(WEB) as (cluster, cache, _):
         cluster.deny()
         async with asyncio.timeout(30):
@@ -174,14 +174,14 @@ async def test_what_is_hidden_for_want_of_a_token_stays(trusted: bool) -> None:
         assert cache.peek(WEB) == (Health(()) if trusted else health("web"))
 
 
-async def test_where_only_some_is_hidden_the_rest_goes_on() -> None:
+async def test_partly_hidden_view_keeps_updating() -> None:
     async with caching(WEB, trusted=False) as (cluster, cache, _):
         cluster.filtered = True
         cluster.push(WEB, health("web", "10.0.0.2"))
         await eventually(lambda: cache.peek(WEB) == health("web", "10.0.0.2"))
 
 
-async def test_a_new_token_subscribes_anew_and_keeps_the_views() -> None:
+async def test_new_token_resubscribes_and_keeps_the_views() -> None:
     async with caching(WEB) as (cluster, cache, _):
         before = cluster.watchers[WEB][0]
         cache.renew()
@@ -197,7 +197,7 @@ async def test_an_agent_that_ends_keeps_its_last_views() -> None:
         assert cache.peek(WEB) == health("web")
 
 
-async def test_places_are_asked_for_now_and_then() -> None:
+async def test_coordinates_are_refreshed_periodically() -> None:
     async with caching() as (cluster, cache, _):
         cluster.values[ListCoordinates()] = Coordinates(())
         await cache.wait_for([ListCoordinates()])
@@ -208,7 +208,7 @@ async def test_places_are_asked_for_now_and_then() -> None:
 # --- who may have how many subscriptions ---
 
 
-async def test_callers_leave_places_for_the_agent_and_no_token_takes_all(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_callers_leave_quota_for_the_agent_and_no_token_takes_all(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "MAX_FOR_CALLERS", 4)
     cluster = FakeCluster()
     async with running() as group, contextlib.AsyncExitStack() as stack:

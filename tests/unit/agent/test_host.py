@@ -34,9 +34,7 @@ def test_without_http_it_is_what_the_settings_say() -> None:
 @pytest.mark.parametrize(
     ("address", "warned"), [("0.0.0.0", True), ("::", True), ("127.0.0.1", False), ("h1.example.com", False)]
 )
-def test_an_address_for_listening_is_no_address_of_a_host(
-    address: str, warned: bool, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_wildcard_address_is_not_a_host_address(address: str, warned: bool, caplog: pytest.LogCaptureFixture) -> None:
     assert describe_node(AgentSettings(node="h1", servers=SERVERS), address, "id").address == address
     assert ("nobody can connect to it" in caplog.text) == warned
 
@@ -131,7 +129,7 @@ class _Catalog(FakeCluster):
         return Catalog((CatalogEntry(nodes[query.node], (), (CheckInfo(query.node, alive, "", (), 1, 1),)),))
 
 
-async def test_a_host_is_told_who_else_has_its_address(caplog: pytest.LogCaptureFixture) -> None:
+async def test_duplicate_host_address_is_reported(caplog: pytest.LogCaptureFixture) -> None:
     host = Host(AgentSettings(node="h1", address="10.0.2.15", servers=SERVERS), "id-h1", ())
     async with running(host.look_for_twins(_Catalog())):
         host.look_for_twins_soon()
@@ -167,7 +165,7 @@ def test_distances_come_to_be_round_trips() -> None:
     assert all(0.012 < way < 0.030 for way in far)
 
 
-def test_nonsense_moves_nobody() -> None:
+def test_invalid_input_does_not_move_the_coordinate() -> None:
     here = Coordinate((0.1,) * 8)
     for other, seconds in [
         (Coordinate((0.1,)), 0.1),
@@ -182,7 +180,7 @@ def test_nonsense_moves_nobody() -> None:
     assert server.coordinate is ORIGIN
 
 
-async def test_the_catalog_is_told_seldom_and_only_of_moves() -> None:
+async def test_catalog_gets_coordinate_updates_rarely_and_only_after_moves() -> None:
     cluster = FakeCluster()
     now = 100.0
     position = Position("n1", cluster, lambda: now)
@@ -211,7 +209,7 @@ async def test_the_catalog_is_told_seldom_and_only_of_moves() -> None:
     assert len(cluster.commands) == 2
 
 
-async def test_a_server_of_the_released_version_tells_no_place() -> None:
+async def test_released_server_reports_no_coordinate() -> None:
     position = Position("n1", FakeCluster())
     position.answered(BeatTaken(1000), 0.010)
     assert position.added_to(AgentBeat("n1")) == AgentBeat("n1", coordinate=ORIGIN)

@@ -58,7 +58,7 @@ async def run_once(directory: Path, **views: Health) -> None:
         await eventually(lambda: (directory / FILE).exists())
 
 
-async def test_views_and_rights_survive_a_restart_without_servers(tmp_path: Path) -> None:
+async def test_views_and_permissions_survive_a_restart_without_servers(tmp_path: Path) -> None:
     await run_once(tmp_path)
     file = tmp_path / FILE
     assert stat.S_IMODE(file.stat().st_mode) == 0o600

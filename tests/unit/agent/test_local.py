@@ -207,7 +207,7 @@ async def test_subscriptions_end_with_their_program(
         assert (await anext(views)).value == health("web", "10.0.0.2")
 
 
-async def test_a_program_that_stood_still_subscribes_again(
+async def test_stalled_program_subscribes_again(
     cluster: FakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(core, "_KEEPALIVE_SECONDS", 0.1)
@@ -224,7 +224,7 @@ async def test_a_program_that_stood_still_subscribes_again(
 
 @pytest.mark.parametrize("sign", ["credit", "keepalive"])
 @pytest.mark.parametrize("last", ["view", "error"])
-async def test_what_finds_no_room_comes_with_the_programs_next_sign_of_life(
+async def test_view_that_did_not_fit_is_resent_after_the_next_keepalive(
     cluster: FakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sign: str, last: str
 ) -> None:
     """Another subscription lives on, so that the program has no other reason to subscribe anew."""

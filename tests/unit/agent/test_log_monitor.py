@@ -48,7 +48,7 @@ async def test_lines_are_read_once_by_level_and_waited_for() -> None:
         recent.close()
 
 
-async def test_who_reads_slowly_is_told_what_is_missing(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_slow_reader_is_notified_of_dropped_lines(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_monitor, "MAX_LINES", 2)
     monkeypatch.setattr(log_monitor, "MAX_CHARACTERS", 10)
     recent = RecentLog()
@@ -71,7 +71,7 @@ def broken(text: str) -> None:
     raise RecursionError(text)
 
 
-def test_a_fault_is_counted_and_told_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_internal_error_is_counted_and_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     before = FAULTS.count
     with caplog.at_level(logging.ERROR, logger=internal_errors.__name__):
         for number in range(3):

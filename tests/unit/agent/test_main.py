@@ -144,7 +144,7 @@ def test_dns_and_http_are_answered_at_all_their_addresses(agent: Agent) -> None:
         assert agent.metrics()["dns_address"] == f"{HOST}:{agent.port}"
 
 
-def test_life_without_servers(agent: Agent) -> None:
+def test_agent_runs_without_servers(agent: Agent) -> None:
     with agent.running() as process:
         query = dns.message.make_query("web.service.coord", "A")
         assert dns.query.udp(query, HOST, port=agent.port, timeout=60).rcode() == dns.rcode.SERVFAIL
@@ -172,7 +172,7 @@ def test_life_without_servers(agent: Agent) -> None:
     assert not [line for line in agent.lines() if line["level"] == "error"]
 
 
-def test_a_log_that_nobody_reads_stops_nothing(agent: Agent) -> None:
+def test_unread_log_blocks_nothing(agent: Agent) -> None:
     with full_pipe() as (_, writing):
         process = subprocess.Popen(agent.command(), stderr=writing)
         try:
@@ -243,7 +243,7 @@ def test_sighup_lets_dns_use_its_settings(agent: Agent) -> None:
         assert ttl() == 7
 
 
-def test_a_second_agent_is_told_what_is_in_use(agent: Agent, tmp_path: Path) -> None:
+def test_second_agent_reports_what_is_in_use(agent: Agent, tmp_path: Path) -> None:
     with agent.running():
         code, sentence = agent.fail()
         assert (code, sentence) == (4, f"dns.address {HOST}:{agent.port} can't be used: address already in use")

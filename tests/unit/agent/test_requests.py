@@ -98,7 +98,7 @@ async def test_tokens_share_nothing() -> None:
             wait.cancel()
 
 
-async def test_many_wait_on_one_subscription_that_ends_behind_them(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_waiters_share_one_subscription_that_closes_after_them(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(subscriptions_module, "LINGER_S", 0.01)
     async with asked() as (requests, cluster, subscriptions):
         cluster.world.done(KvPut("k", b"1"))
@@ -165,7 +165,7 @@ async def test_many_with_an_index_of_a_lost_cluster_cost_little(monkeypatch: pyt
         assert begun.call_count < 200, "each would look four times"
 
 
-async def test_who_waits_with_an_index_of_this_cluster_is_not_answered_because_a_view_is_older() -> None:
+async def test_blocking_query_with_a_local_index_is_not_answered_by_an_older_view() -> None:
     async with asked() as (requests, cluster, _):
         cluster.world.done(KvPut("k", b"1"))
         first = asyncio.ensure_future(requests.ask(Read(KvGet("k"), index=cluster.world.index, wait_ms=60_000), "", 99))
@@ -200,7 +200,7 @@ async def test_waits_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
         first.cancel()
 
 
-async def test_reads_that_wait_at_a_server_take_places_for_as_long() -> None:
+async def test_reads_that_block_at_a_server_hold_quota_meanwhile() -> None:
     async with asked() as (requests, _, subscriptions):
         waiting = asyncio.ensure_future(requests.wait_there(Read(KvGet("k"), index=9, wait_ms=60_000), "t", 99))
         await eventually(lambda: len(subscriptions.places) == 1)
@@ -240,7 +240,7 @@ async def test_a_read_that_cannot_be_encoded_is_answered_with_an_error() -> None
     assert len(shared) == 0
 
 
-async def test_the_agents_own_actions_ask_for_the_callers_rights() -> None:
+async def test_local_actions_check_the_callers_permissions() -> None:
     served = Served()
     requests, registry = served.requests, served.agent.registry
     served.cluster.world.done(AclBootstrap("management", bytes(32)))
@@ -278,7 +278,7 @@ async def test_a_token_holds_for_a_day_while_no_server_can_say_that_it_was_delet
         await authorizers.of("root")
 
 
-async def test_who_asks_an_agent_that_has_just_started_waits_until_it_is_connected(
+async def test_request_to_a_starting_agent_waits_for_its_connection(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     cluster = StateCluster()

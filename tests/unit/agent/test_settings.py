@@ -21,7 +21,7 @@ def test_examples_load(path: Path, cls: type) -> None:
     load(cls, path)
 
 
-def test_examples_and_page_tell_the_settings_as_they_are() -> None:
+def test_examples_and_docs_match_the_settings() -> None:
     for path, text in registration_settings.current().items():
         assert path.read_text(encoding="utf-8") == text, (
             f"{path} is out of date: run python -m tests.unit.settings.registration_settings"
@@ -67,6 +67,6 @@ def test_what_is_wrong_is_named(tmp_path: Path, text: str, complaint: str) -> No
     assert complaint in faults[str(tmp_path / "x.toml")]
 
 
-def test_a_folder_that_cannot_be_read_is_an_error(tmp_path: Path) -> None:
+def test_unreadable_directory_is_an_error(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="can't be read"):
         read_files(tmp_path / "none")

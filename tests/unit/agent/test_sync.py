@@ -74,7 +74,7 @@ def test_nothing_to_do_costs_nothing() -> None:
     assert difference(NODE, registry, copy) == []
 
 
-def test_a_service_that_the_catalog_shows_as_critical_misleads_nobody() -> None:
+def test_critical_service_in_the_catalog_is_not_shown_as_healthy() -> None:
     """It is not withdrawn because the output of its check can't be written."""
 
     def catalog(status: CheckStatus) -> CatalogCopy:
@@ -100,7 +100,7 @@ def test_later_fields_go_with_their_service_and_are_compared() -> None:
     assert difference(NODE, registry, copy) == []
 
 
-def test_services_have_the_place_of_their_host_unless_they_tell_one() -> None:
+def test_services_inherit_the_locality_of_their_host_by_default() -> None:
     registry = Registry(inherited={"region": "eu", "zone": "a"})
     registry.adopt(register(register(registry.registered, WEB), ServiceDefinition("db", "db"), later={"zone": "b"}))
     [command] = difference(NODE, registry, CatalogCopy(None, {}, {}))
@@ -229,7 +229,7 @@ async def test_changes_are_pushed_and_folded() -> None:
         assert syncer.unsynced == 0
 
 
-async def test_what_somebody_waits_for_is_not_held_back(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_awaited_change_is_not_delayed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coordd_agent.catalog.anti_entropy.FOLD_S", 60.0)
     cluster, registry = FakeCluster(), Registry()
     async with syncing(cluster, registry) as syncer:
@@ -253,7 +253,7 @@ async def test_without_servers_it_says_so_and_comes_back() -> None:
         await eventually(lambda: syncer.problem == "" and "web" in cluster.services)
 
 
-async def test_an_agent_without_saved_results_goes_on_with_those_of_the_catalog() -> None:
+async def test_agent_without_saved_results_resumes_from_the_catalog() -> None:
     """Else each new container of an agent would take its host's services out of DNS until their checks have run."""
     cluster, before, now = FakeCluster(), registered(WEB), registered(WEB)
     put_service(before, ServiceDefinition("job", "job"), [CheckSpec(ttl_ms=1000)])
@@ -271,7 +271,7 @@ async def test_an_agent_without_saved_results_goes_on_with_those_of_the_catalog(
         await eventually(lambda: catalog_copy(cluster.entry()).checks["service:web"].status == "critical")
 
 
-async def test_what_others_change_is_put_right() -> None:
+async def test_external_changes_are_repaired() -> None:
     cluster, registry = FakeCluster(), registered(WEB)
     async with syncing(cluster, registry, interval_s=0.05):
         await eventually(lambda: "web" in cluster.services)
@@ -279,7 +279,7 @@ async def test_what_others_change_is_put_right() -> None:
         await eventually(lambda: set(cluster.services) == {"web"})
 
 
-async def test_who_waits_is_patient_once_there_is_a_connection(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_waiter_gets_more_time_once_there_is_a_connection(monkeypatch: pytest.MonkeyPatch) -> None:
     """An agent that has just started has none yet."""
     monkeypatch.setattr("coordd_agent.catalog.anti_entropy._UNCONNECTED_PATIENCE_S", 0.01)
     cluster, registry = FakeCluster(), registered(WEB)
@@ -294,7 +294,7 @@ async def test_who_waits_is_patient_once_there_is_a_connection(monkeypatch: pyte
         assert (await pushing).problem == ""
 
 
-async def test_tags_that_others_changed_stay_until_the_service_is_registered_anew() -> None:
+async def test_externally_changed_tags_stay_until_the_service_is_registered_again() -> None:
     tagged = ServiceDefinition("pg", "pg", tags=("replica",), enable_tag_override=True)
     cluster, registry = FakeCluster(), registered(tagged)
     async with syncing(cluster, registry, interval_s=0.05) as syncer:
@@ -423,7 +423,7 @@ async def test_reads_that_fail_are_tried_again() -> None:
         await eventually(lambda: "web" in cluster.services)
 
 
-def test_the_catalog_is_told_when_a_critical_service_may_go() -> None:
+def test_catalog_gets_the_deregistration_timeout_of_a_critical_service() -> None:
     """Its leader must know that when this agent is gone."""
     registry = Registry()
     spec = CheckSpec(tcp="h:1", deregister_critical_service_after_ms=90_000)
@@ -454,7 +454,7 @@ async def test_a_node_that_is_unknown_is_claimed_again_though_nothing_differs() 
     assert (command.services, command.run) == ((), AgentRun("run1"))
 
 
-async def test_the_copy_may_be_doubted_at_any_moment() -> None:
+async def test_cached_catalog_entry_may_be_invalidated_at_any_moment() -> None:
     """As by reloads close together: they ended the agent."""
     cluster, registry = FakeCluster(), registered(WEB, ServiceDefinition("db", "db"))
     syncer = a_syncer(cluster, registry)
@@ -482,7 +482,7 @@ async def test_at_its_end_the_host_is_in_maintenance_until_the_next_run() -> Non
 
 
 @pytest.mark.parametrize("why", ["left", "empty", "down", "unclaimed", "maintenance"])
-async def test_at_its_end_nothing_is_written_without_need_or_right(why: str) -> None:
+async def test_shutdown_writes_nothing_needless_or_forbidden(why: str) -> None:
     cluster, registry = FakeCluster(), registered(*[WEB] * (why != "empty"))
     if why == "maintenance":
         registry.adopt(set_maintenance(registry.registered, "", "a new disk"))
@@ -541,7 +541,7 @@ ITEM: Item = ("service", "web")
 ERROR = DeniedError("no")
 
 
-def test_pauses_grow_and_have_a_limit() -> None:
+def test_backoff_grows_up_to_a_limit() -> None:
     refusals, now, pauses = Refusals(), 0.0, []
     for _ in range(10):
         refusals.add(ITEM, "definition", ERROR, now)

@@ -71,7 +71,7 @@ def test_archives_of_groups_follow_the_first_one() -> None:
         read(io.BytesIO(whole), io.BytesIO())
 
 
-def test_keys_leave_their_sessions_behind() -> None:
+def test_archived_keys_lose_their_sessions() -> None:
     writer = ArchiveWriter(io.BytesIO())
     ends = ["ends", *SESSION[1:5], "delete", *SESSION[6:]]
     keys = [[name, 0, 1, 1, 0, 1, holder, b""] for name, holder in (("a", "alive"), ("b", "ends"), ("c", ""))]
@@ -87,7 +87,7 @@ def test_keys_leave_their_sessions_behind() -> None:
     assert {one.key: one.lasting for one in list(archive.keys())} == {"a": True, "b": False, "c": True}
 
 
-def test_rows_that_nobody_could_read_are_refused() -> None:
+def test_unreadable_rows_are_refused() -> None:
     """Not those of a later version: it may keep something else in them."""
 
     def archive(level: int) -> io.BytesIO:
@@ -101,7 +101,7 @@ def test_rows_that_nobody_could_read_are_refused() -> None:
     read(archive(levels.SUPPORTED + 1), io.BytesIO())
 
 
-def test_consuls_tools_find_what_they_look_for() -> None:
+def test_consul_tools_find_the_files_they_expect() -> None:
     """`consul snapshot save` checks the sums and takes the index out of meta.json."""
     with tarfile.open(fileobj=io.BytesIO(packed()), mode="r:gz") as tar:
         files = {member.name: tar.extractfile(member).read() for member in tar}  # type: ignore[union-attr]

@@ -20,11 +20,11 @@ def path(tmp_path: Path) -> Path:
     return log.path
 
 
-def test_entries_have_the_indexes_behind_the_backup(path: Path) -> None:
+def test_entries_have_the_indexes_after_the_backup(path: Path) -> None:
     assert list(read_entries(path)) == [(11, 2, b"one", 0), (12, 3, b"two", 0), (13, 3, b"three", 0)]
 
 
-def test_a_record_that_a_crash_has_cut_off_is_written_again(path: Path) -> None:
+def test_record_torn_by_a_crash_is_written_again(path: Path) -> None:
     whole = path.read_bytes()
     for size in (len(whole) - 1, len(whole) - 20, len(whole)):
         path.write_bytes(whole[:size])
@@ -52,7 +52,7 @@ def test_the_log_of_another_backup_is_not_continued(path: Path) -> None:
 
 
 @pytest.mark.parametrize("index", [10, 11, 12, 13])
-def test_the_log_of_a_newer_backup_begins_with_what_is_known_behind_it(path: Path, index: int) -> None:
+def test_log_of_a_newer_backup_starts_with_the_known_entries_after_it(path: Path, index: int) -> None:
     before = list(read_entries(path))
     log = BackupLog(path, START)
     path.unlink()  # its backup may have been the oldest
@@ -64,7 +64,7 @@ def test_the_log_of_a_newer_backup_begins_with_what_is_known_behind_it(path: Pat
     assert [one.name for one in path.parent.iterdir()] == ["b.log"]
 
 
-def test_times_are_those_of_the_wall_clock_also_after_a_pause_without_a_leader(tmp_path: Path) -> None:
+def test_times_follow_the_wall_clock_after_a_leaderless_period(tmp_path: Path) -> None:
     """The second leader goes on with the replicated time of the first one, 1,000 later."""
 
     def at(term: int, state_time: int) -> tuple[int, bytes]:

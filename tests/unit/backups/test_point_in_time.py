@@ -31,7 +31,7 @@ def saved(machine: Machine, file: Path, *, whole: bool = True, ahead: int = 0) -
     return read(io.BytesIO(file.read_bytes()), io.BytesIO())
 
 
-def test_a_loaded_state_goes_on_as_the_one_that_was_saved(tmp_path: Path) -> None:
+def test_loaded_state_continues_like_the_saved_one(tmp_path: Path) -> None:
     """With every kind of command, registered clients and locks among them."""
     recorded = recording.load(recording.file_of(levels.SUPPORTED))
     entries = [(line.term, bytes.fromhex(line.entry)) for line in recorded]
@@ -162,7 +162,7 @@ def test_a_backup_that_was_made_while_a_clock_was_ahead_is_gone_on_from(machine:
         value_at(Moment(time=35 * SECOND), second, tmp_path)
 
 
-def test_a_pause_without_a_leader_is_no_jump_of_a_clock(machine: Machine, tmp_path: Path) -> None:
+def test_leaderless_period_is_not_a_clock_jump(machine: Machine, tmp_path: Path) -> None:
     file = tmp_path / "a.snap"
     saved(machine, file)
     log = BackupLog(log_of(file), Start(1, 1, "c1"))
@@ -173,9 +173,7 @@ def test_a_pause_without_a_leader_is_no_jump_of_a_clock(machine: Machine, tmp_pa
 
 
 @pytest.mark.parametrize("moment", [Moment(index=7), Moment(time=500)])
-def test_what_may_have_come_behind_the_end_of_the_log_is_not_guessed(
-    backup: Path, tmp_path: Path, moment: Moment
-) -> None:
+def test_time_after_the_end_of_the_log_is_refused(backup: Path, tmp_path: Path, moment: Moment) -> None:
     with pytest.raises(NotFoundError, match="ends at index 6"):
         value_at(moment, backup, tmp_path)
 

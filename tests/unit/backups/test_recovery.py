@@ -68,7 +68,7 @@ def disk(tmp_path: Path) -> Disk:
 # --- looking ----------------------------------------------------------------------------------------------------------
 
 
-def test_a_look_tells_what_there_is_and_changes_nothing(disk: Disk) -> None:
+def test_inspection_reports_the_contents_and_changes_nothing(disk: Disk) -> None:
     before = disk.files()
     found = disk.look()
     assert (str(found.end), found.committed, found.written) == ("s1/3/5", 4, "2023-11-14 22:13:20 UTC")
@@ -86,7 +86,7 @@ def test_a_groups_server_is_looked_at_like_any_other(tmp_path: Path) -> None:
     assert disk.look().configuration == disk.configuration
 
 
-def test_only_the_folder_of_a_stopped_member_is_of_use(disk: Disk, tmp_path: Path) -> None:
+def test_only_the_data_dir_of_a_stopped_member_is_accepted(disk: Disk, tmp_path: Path) -> None:
     store = LogStore.open(disk.data, "s1")
     with pytest.raises(InUseError):
         disk.look()
@@ -99,7 +99,7 @@ def test_only_the_folder_of_a_stopped_member_is_of_use(disk: Disk, tmp_path: Pat
         disk.look()
 
 
-def test_a_removed_server_is_no_survivor(disk: Disk) -> None:
+def test_removed_server_is_not_a_survivor(disk: Disk) -> None:
     without = msgspec.structs.replace(disk.configuration, members=disk.configuration.members[1:])
     store = LogStore.open(disk.data, "s1")
     entry = LogSlice(6, [encode_configuration(without)], ((6, 3),))
@@ -147,7 +147,9 @@ def test_the_plan_names_hosts_and_commands_in_order(disk: Disk) -> None:
         (("s1/3/5", "s9/3/5"), "no member"),
     ],
 )
-def test_what_is_no_case_for_a_new_cluster_is_refused(disk: Disk, survivors: tuple[str, ...], text: str) -> None:
+def test_recovery_is_refused_when_a_new_cluster_is_not_warranted(
+    disk: Disk, survivors: tuple[str, ...], text: str
+) -> None:
     with pytest.raises(CoorddError, match=text):
         plan(disk.look(), [Survivor.parse(one) for one in survivors])
 
@@ -184,7 +186,7 @@ def test_rule_75_76_the_new_cluster_and_its_server_have_new_identities(disk: Dis
     assert term == 4, "of no leader that there ever was"
 
 
-def test_passwords_of_etcds_users_go_on_working(disk: Disk) -> None:
+def test_passwords_of_etcd_users_keep_working(disk: Disk) -> None:
     """They are salted with the old cluster's id, which a state below feature level 7 does not hold."""
     found_anew(disk.look())
     store = LogStore.open(disk.data, "s1")

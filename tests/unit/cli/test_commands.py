@@ -114,7 +114,7 @@ def test_json_shows_what_a_terminal_would_act_upon_escaped(
     assert json.dumps(HOSTILE) in json.dumps(json.loads(shown))
 
 
-def test_a_folder_of_any_size_is_deleted(server: SmallCluster, environment: Environment) -> None:
+def test_prefix_of_any_size_is_deleted(server: SmallCluster, environment: Environment) -> None:
     for key in ("a/1", "a/2", "a/3", "a/4", "a/5", "b"):
         server.seed(KvPut(key, b""))
     server.state.world.machine._rows.limits = Limits(rows_for_one_command=2)
@@ -123,7 +123,7 @@ def test_a_folder_of_any_size_is_deleted(server: SmallCluster, environment: Envi
     assert coordctl(*server.option, "kv", "list", "--keys", environment=environment).stdout.split() == ["KEY", "b"]
 
 
-def test_a_command_leaves_no_registration_behind(server: SmallCluster, environment: Environment) -> None:
+def test_command_leaves_no_client_registration(server: SmallCluster, environment: Environment) -> None:
     assert coordctl(*server.option, "kv", "put", "a", "b", environment=environment).returncode == 0
     (client,) = {body.client for body in server.seen if isinstance(body, Write) and body.client}
     assert server.seen[-1] == Keepalive(client, leaving=True)
@@ -157,14 +157,12 @@ def test_output_on_a_full_disk_is_an_error_in_one_sentence(server: SmallCluster,
         assert (done.returncode, done.stderr) == (1, said)
 
 
-def test_a_key_that_is_no_text_is_a_usage_error(server: SmallCluster, environment: Environment) -> None:
+def test_non_utf8_key_is_a_usage_error(server: SmallCluster, environment: Environment) -> None:
     done = coordctl(*server.option, "kv", "put", "\udcff", "v", environment=environment)
     assert (done.returncode, done.stderr) == (2, "coordctl: an argument is not valid UTF-8\n")
 
 
-def test_a_value_that_is_too_large_is_told_of_before_anything_is_sent(
-    server: SmallCluster, environment: Environment
-) -> None:
+def test_oversized_value_is_reported_before_anything_is_sent(server: SmallCluster, environment: Environment) -> None:
     done = coordctl(*server.option, "kv", "put", "k", "-", environment=environment, stdin=bytes(512 * 1024 + 1))
     assert (done.returncode, "at most 524288 bytes, not 524289" in done.stderr) == (1, True)
     assert not server.seen
@@ -179,7 +177,7 @@ def test_a_fence_that_is_not_held_is_refused(server: SmallCluster, environment: 
     assert "NAME:TOKEN" in wrong.stderr
 
 
-def test_options_stand_before_or_behind_the_command(server: SmallCluster, environment: Environment) -> None:
+def test_options_are_accepted_before_or_after_the_command(server: SmallCluster, environment: Environment) -> None:
     before = coordctl("--output", "json", *server.option, "kv", "list", environment=environment)
     behind = coordctl("--output", "table", "kv", "list", "--output", "json", *server.option, environment=environment)
     assert (before.stdout, behind.stdout) == ("[]\n", "[]\n")
@@ -304,7 +302,7 @@ def test_members_are_listed_without_a_leader(server: SmallCluster, environment: 
     assert "no agents are listed" in done.stderr
 
 
-def test_a_server_that_tells_us_nothing_of_itself_is_alive(server: SmallCluster, environment: Environment) -> None:
+def test_server_that_refuses_its_details_is_alive(server: SmallCluster, environment: Environment) -> None:
     server.errors[InfoRequest] = Error("denied", "operator:read is needed")
     done = coordctl(*server.option, "members", environment=environment)
     assert done.stdout.splitlines()[1].split() == ["s1", "server", server.address, "alive", "leader"]
@@ -438,7 +436,7 @@ def test_the_operators_commands(server: SmallCluster, environment: Environment) 
     assert ChangeKeyRequest("s4", "k" * 40) in server.seen
 
 
-def test_what_the_cluster_does_by_itself(server: SmallCluster, environment: Environment) -> None:
+def test_autopilot_commands(server: SmallCluster, environment: Environment) -> None:
     one = ServerHealth(ServerId("s1#0"), "1.1.1.1:1", True, True, True, 5, 1, 9, 20_000, zone="x")
     server.replies[HealthRequest] = ClusterHealth(True, 0, (one,))
 
@@ -535,7 +533,7 @@ def test_tokens_with_roles_identities_and_an_end(server: SmallCluster, environme
     assert "no token with the accessor" in run("update", "none", status=3)
 
 
-def test_a_file_without_its_sign_is_told_from_a_wrong_text(
+def test_missing_file_marker_is_distinguished_from_invalid_text(
     server: SmallCluster, environment: Environment, tmp_path: Path
 ) -> None:
     def failed(*arguments: str) -> str:
@@ -552,7 +550,7 @@ def test_a_file_without_its_sign_is_told_from_a_wrong_text(
     assert "write" not in failed("kv", "import", "x" * 5000)
 
 
-def test_an_unknown_word_of_a_policy_is_told(server: SmallCluster, environment: Environment) -> None:
+def test_unknown_word_in_a_policy_is_reported(server: SmallCluster, environment: Environment) -> None:
     for rules, told in (
         ('kay "a" { policy = "read" }', "nothing is ruled by kay"),
         ('key "a" { policy = "read" }', ""),
@@ -641,7 +639,7 @@ def test_a_command_loads_no_other_one(environment: Environment) -> None:
     assert commands == {"keys", "keys.kv", "keys.copies"}
 
 
-def test_a_reader_that_goes_away_is_no_traceback(server: SmallCluster, environment: Environment) -> None:
+def test_closed_pipe_gives_no_traceback(server: SmallCluster, environment: Environment) -> None:
     import subprocess
     import sys
 
@@ -654,7 +652,7 @@ def test_a_reader_that_goes_away_is_no_traceback(server: SmallCluster, environme
 
 
 @pytest.mark.parametrize("first", [False, True])
-def test_who_turns_on_access_control_is_told_what_happens(
+def test_enabling_access_control_explains_the_effects(
     server: SmallCluster, environment: Environment, first: bool
 ) -> None:
     if first:

@@ -91,7 +91,7 @@ def test_an_unknown_shell_is_refused(environment: Environment) -> None:
     assert (done.returncode, "give one of bash, zsh, fish" in done.stderr) == (2, True)
 
 
-def test_a_report_has_figures_and_no_values(agent: SmallCluster, environment: Environment, tmp_path: Path) -> None:
+def test_debug_report_has_metrics_and_no_values(agent: SmallCluster, environment: Environment, tmp_path: Path) -> None:
     agent.seed(KvPut("password", b"hunter2"))
     file = tmp_path / "report.tar.gz"
     done = coordctl(*agent.option, "debug", str(file), environment=environment)

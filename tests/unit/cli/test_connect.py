@@ -80,7 +80,7 @@ def test_the_agent_is_asked_over_http(listening: str, monkeypatch: pytest.Monkey
 
 
 @pytest.mark.parametrize("listening", [Stranger], indirect=True)
-def test_who_finds_no_agent_there_is_told_both_ways(listening: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_agent_error_names_both_ways_to_connect(listening: str, monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.socket() as deaf:
         deaf.bind(("127.0.0.1", 0))  # so that nobody else listens there
         closed = f"127.0.0.1:{deaf.getsockname()[1]}"
@@ -95,7 +95,7 @@ def test_an_agent_that_is_named_is_the_only_one_asked(monkeypatch: pytest.Monkey
         link(monkeypatch, "", {"COORD_AGENT": "/a.sock"})
 
 
-def test_servers_whose_names_mean_nothing_are_no_reason_to_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unresolvable_server_names_fail_without_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
     from coordd_cli import connect
 
     def look_up(address: str) -> tuple[str, ...]:

@@ -104,7 +104,7 @@ def test_an_answer_with_an_endless_name_is_unreadable() -> None:
     [("CAA", b"\0\1\xc0a", 0.5, TimedOutError), ("NAPTR", b"\0\1\0\1\1\xc0\0\0\0", PATIENCE, TransportError)],
     ids=["not parsed", "not shown"],
 )
-def test_an_answer_with_a_text_that_is_none_is_unreadable(
+def test_answer_with_an_invalid_string_is_unreadable(
     kind: str, data: bytes, seconds: float, error: type[Exception]
 ) -> None:
     def answer(question: dns.message.Message, tcp: bool) -> list[bytes]:

@@ -51,9 +51,7 @@ def test_a_backup_goes_through_a_pipe_and_into_a_device(
     assert (tmp_path / "null").is_char_device()
 
 
-def test_what_can_be_no_name_of_a_file_is_told(
-    server: SmallCluster, environment: dict[str, str], tmp_path: Path
-) -> None:
+def test_invalid_file_name_is_reported(server: SmallCluster, environment: dict[str, str], tmp_path: Path) -> None:
     name = str(tmp_path / ("n" * 300))
     every = ("backup save", "backup restore", "backup check", "acl bootstrap --out", "validate")
     for words in every:
@@ -88,7 +86,9 @@ def test_a_file_is_replaced_and_never_seen_in_part(tmp_path: Path) -> None:
 
 
 @pytest.mark.needs("root")
-def test_what_root_makes_in_a_services_folder_is_the_services(tmp_path: Path, environment: dict[str, str]) -> None:
+def test_files_that_root_creates_in_a_service_directory_belong_to_the_service(
+    tmp_path: Path, environment: dict[str, str]
+) -> None:
     """As /etc/coordd is root's, with the group of the user as whom coordd runs."""
     user = next(one for one in pwd.getpwall() if one.pw_uid and grp.getgrgid(one.pw_gid).gr_name == one.pw_name)
     theirs, own = tmp_path / "theirs", tmp_path / "own"

@@ -92,7 +92,7 @@ def test_what_works(server: SmallCluster, environment: dict[str, str]) -> None:
         assert (done.returncode, bool(done.stdout), done.stderr) == (0, True, ""), (typed, done)
 
 
-def test_a_file_is_no_name_of_a_service(environment: dict[str, str], tmp_path: Path) -> None:
+def test_file_name_is_not_taken_for_a_service_name(environment: dict[str, str], tmp_path: Path) -> None:
     """`consul services register web.json` reads it."""
     file = tmp_path / "web.json"
     file.write_text('{"service": {"name": "web"}}')
@@ -116,7 +116,7 @@ def test_what_has_another_name_here_is_named(capsys: pytest.CaptureFixture[str])
 @pytest.mark.parametrize(
     "typed", ["kv get -o json", "-o=json kv put a", "kv get a --bogus --output=json", "nope -o json"]
 )
-def test_who_asks_for_json_gets_an_error_of_usage_so(typed: str, environment: dict[str, str]) -> None:
+def test_usage_error_is_json_if_json_was_requested(typed: str, environment: dict[str, str]) -> None:
     done = coordctl(*typed.split(), environment=environment)
     said = json.loads(done.stderr.splitlines()[-1])
     assert (done.returncode, done.stdout, said["error"], said["exit"], bool(said["text"])) == (2, "", "usage", 2, True)
@@ -189,7 +189,7 @@ def test_the_manual_names_the_same_commands() -> None:
         assert f"| `{typed}` | {here} |" in page, f"| `{typed}` | {here} |"
 
 
-def test_a_reader_that_goes_away_is_no_fault(cluster: SmallCluster, environment: dict[str, str]) -> None:
+def test_closed_pipe_is_not_an_error(cluster: SmallCluster, environment: dict[str, str]) -> None:
     for number in range(3):
         cluster.seed(KvPut(f"pipe/{number}", b"x" * 100))
     command = [sys.executable, "-m", "coordd_cli.main", "--agent", cluster.address.removeprefix("ipc://"), "kv", "list"]

@@ -12,7 +12,7 @@ from tests.unit.state.world import World
 
 
 @pytest.mark.filterwarnings("ignore:.*is deprecated and will be removed in Click 9:DeprecationWarning")  # typer uses it
-def test_only_checks_that_tell_of_agents_are_read() -> None:
+def test_only_agent_checks_are_read() -> None:
     from coordd_cli.commands.members.cluster import _agents
 
     world = World()
@@ -37,7 +37,7 @@ def test_only_checks_that_tell_of_agents_are_read() -> None:
     world.close()
 
 
-def test_hosts_that_tell_one_address_are_named() -> None:
+def test_hosts_with_the_same_address_are_named() -> None:
     from coordd_cli.commands.members.cluster import _same_addresses
 
     def node(name: str, address: str) -> NodeInfo:

@@ -7,7 +7,7 @@ from coordd_cli.render import Renderer, _fitted, _joined, _width, _wrapped
 ROWS = [{"name": "web", "status": "passing", "note": "fine"}, {"name": "db", "status": "critical", "note": "no answer"}]
 
 
-def test_what_is_critical_stands_first_and_columns_are_aligned(capsys: pytest.CaptureFixture[str]) -> None:
+def test_critical_rows_come_first_and_columns_are_aligned(capsys: pytest.CaptureFixture[str]) -> None:
     Renderer("table").rows(ROWS, ["name", "status", "note"])
     assert capsys.readouterr().out.splitlines() == [
         "NAME  STATUS    NOTE",

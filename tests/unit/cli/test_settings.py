@@ -46,7 +46,7 @@ def test_the_first_place_wins(tmp_path: Path) -> None:
         ({}, {"COORD_HTTP": "http://other"}, True, "theirs"),
     ],
 )
-def test_what_consul_is_told_counts_where_nothing_else_is_said(
+def test_consul_variables_apply_when_nothing_else_is_set(
     options: dict[str, object], environ: dict[str, str], over_http: bool, token: str
 ) -> None:
     consul = {"CONSUL_HTTP_ADDR": "127.0.0.1:8500", "CONSUL_HTTP_TOKEN": "theirs"}
@@ -56,7 +56,7 @@ def test_what_consul_is_told_counts_where_nothing_else_is_said(
     assert resolved.settings.http == environ.get("COORD_HTTP", "127.0.0.1:8500")
 
 
-def test_what_consul_is_told_of_https() -> None:
+def test_consul_https_variables() -> None:
     consul = {
         "CONSUL_HTTP_ADDR": "10.0.0.1:8501/sub",
         "CONSUL_HTTP_SSL": "true",
@@ -146,7 +146,7 @@ def test_a_token_file_as_editors_save_it(tmp_path: Path, encoding: str) -> None:
     assert resolved({"token_file": str(file)}, {}).read_token() == "secret"
 
 
-def test_default_places(tmp_path: Path) -> None:
+def test_default_locations(tmp_path: Path) -> None:
     assert user_file({"HOME": "/home/a"}) == Path("/home/a/.config/coordd/coordctl.toml")
     assert user_file({"HOME": "/home/a", "XDG_CONFIG_HOME": "/x"}) == Path("/x/coordd/coordctl.toml")
     system = tmp_path / "agent.sock"

@@ -108,7 +108,7 @@ def test_two_loops_at_a_time_need_two_clients() -> None:
 
 
 @both_loops
-def test_bursts_and_pauses_lose_no_wake_up(uv: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bursts_and_idle_periods_lose_no_wakeup(uv: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """An edge swallowed by a send would leave an answer unread, until the request is made again: here it never is."""
     monkeypatch.setattr(aio, "PATIENCE_SECONDS", 2 * DEADLINE_SECONDS)
     sizes = [1, 2, 1, 50, 1, 300] * 10
@@ -225,7 +225,7 @@ def test_closing_ends_subscriptions() -> None:
         run(work, False)
 
 
-def test_who_shows_views_to_others_can_ask_whether_they_are_current() -> None:
+def test_relay_can_check_whether_its_views_are_current() -> None:
     answers: list[ReplyBody] = [Ok(), Error("not-found", "none lives here")]
 
     async def work() -> None:
@@ -272,7 +272,7 @@ def test_a_call_that_failed_leaves_nothing_to_the_garbage_collector() -> None:
         run(work, False)
 
 
-def test_known_servers_are_told() -> None:
+def test_known_servers_are_reported() -> None:
     told: list[Mapping[str, str]] = []
 
     async def work() -> None:

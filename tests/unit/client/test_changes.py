@@ -13,7 +13,7 @@ def page(revision: int, cluster: str, applied: int = 0) -> ReadResult:
     return ReadResult(revision, KvEvents((event,), revision, applied=applied or revision, cluster=cluster))
 
 
-def test_a_cluster_that_was_founded_anew_ends_it_even_if_its_index_is_higher() -> None:
+def test_rebootstrapped_cluster_stops_the_follower_even_with_a_higher_index() -> None:
     following = Following("a", 92, previous=False)
     (seen,) = following.take(page(93, "old"))
     for position in (following, Following("a", seen, previous=False)):
@@ -22,7 +22,7 @@ def test_a_cluster_that_was_founded_anew_ends_it_even_if_its_index_is_higher() -
         assert ended.value.hint == "127"
 
 
-def test_servers_of_an_earlier_version_do_not_tell_which_cluster_it_is() -> None:
+def test_older_servers_do_not_report_their_cluster_id() -> None:
     following = Following("a", Changes(3, ()), previous=False)
     told = [
         one.index

@@ -248,7 +248,7 @@ def test_a_client_finds_a_server_that_comes_back() -> None:
                 assert client.kv_get("k") == PAIR
 
 
-def test_a_subscription_survives_its_server_and_ends_when_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_subscription_survives_its_server_and_can_be_closed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(core, "_KEEPALIVE_SECONDS", 3600.0)  # a server that answers too late would be left
     indexes = iter((7, 21, 22))
 
@@ -311,7 +311,7 @@ def test_closing_ends_what_is_under_way() -> None:
             client.kv_get("k")
 
 
-def test_closing_tells_subscribers() -> None:
+def test_closing_notifies_subscribers() -> None:
     got: list[View | CoorddError] = []
     with fake_server(silent) as server, Client([server.target]) as client:
         subscribed = client.subscribe(KvGet("k"), got.append)
@@ -323,7 +323,7 @@ def test_closing_tells_subscribers() -> None:
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
-def test_a_client_that_fails_tells_everybody(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_client_failure_reaches_all_callers(monkeypatch: pytest.MonkeyPatch) -> None:
     got: list[View | CoorddError] = []
     with fake_server(pair_reader) as server, Client([server.target], timeout=60) as client:
         turn = client._links.turn
@@ -354,7 +354,7 @@ def hold_up(client: Client) -> threading.Event:
     return event
 
 
-def test_who_gives_up_a_call_that_is_refused_harms_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_abandoning_a_refused_call_is_harmless(monkeypatch: pytest.MonkeyPatch) -> None:
     with fake_server(pair_reader) as server, Client([server.target]) as client:
         go_on = hold_up(client)
         monkeypatch.setattr(core, "MAX_CALLS", 0)
@@ -373,7 +373,7 @@ def ends(future: "concurrent.futures.Future[Any]") -> bool:
 
 
 @pytest.mark.parametrize("begun", [True, False])
-def test_a_call_that_was_given_up_has_ended_for_those_who_wait_for_it(begun: bool) -> None:
+def test_abandoned_call_completes_for_its_waiters(begun: bool) -> None:
     with fake_server(silent) as server, Client([server.target], timeout=60) as client:
         go_on = hold_up(client)
         if begun:
@@ -516,7 +516,7 @@ def test_a_call_that_failed_leaves_nothing_to_the_garbage_collector() -> None:
         wait_until(lambda: not left())  # the client's thread had it too
 
 
-def test_whoever_closes_a_client_wakes_its_thread_before_that_can_end(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_close_wakes_the_client_thread_before_it_can_exit(monkeypatch: pytest.MonkeyPatch) -> None:
     """The thread closes what it is woken by, under the lock; a write to it afterwards would fail, or meet another file."""
     with fake_server(silent) as server:
         client = Client([server.target])
@@ -584,7 +584,7 @@ def test_a_signal_at_any_moment_leaves_the_client_working() -> None:
 
 
 @pytest.mark.parametrize("wrong", [math.inf, math.nan, "5", None])
-def test_what_is_no_time_is_refused_at_once(wrong: Any) -> None:
+def test_invalid_duration_is_refused_at_once(wrong: Any) -> None:
     """On the client's thread it would end that, and all calls would wait for ever."""
     for kind in (Client, AsyncClient):
         with pytest.raises(InvalidError, match="seconds"):

@@ -145,7 +145,7 @@ def test_a_request_waits_for_the_first_connection() -> None:
 
 
 @pytest.mark.parametrize("given_up", [True, False])
-def test_what_ends_while_no_server_is_reachable_leaves_nothing_behind(given_up: bool) -> None:
+def test_call_that_ends_without_a_reachable_server_leaves_no_state(given_up: bool) -> None:
     world = World("a", connect=False)
     call = world.submit(READ, timeout=3)
     if given_up:
@@ -156,7 +156,7 @@ def test_what_ends_while_no_server_is_reachable_leaves_nothing_behind(given_up: 
     assert sys.getrefcount(call) == sys.getrefcount(alone), "only this function knows it"
 
 
-def test_a_numbered_write_that_ended_is_not_kept_behind_one_that_has_more_time() -> None:
+def test_finished_deduplicated_write_is_not_kept_behind_one_with_a_later_deadline() -> None:
     world = World("a", connect=False)
     world.submit(put(), timeout=3600, numbered=True)
     call = world.submit(put(), timeout=3, numbered=True)
@@ -192,7 +192,7 @@ def test_an_unanswered_read_goes_to_another_server_and_any_answer_counts() -> No
     assert len(world.sent) == 2
 
 
-def test_who_waits_at_a_leader_that_stands_still_asks_the_next_one_as_soon_as_it_answers() -> None:
+def test_waiter_at_a_stalled_leader_moves_to_the_next_one_as_soon_as_it_answers() -> None:
     """Who waits for a lock would else hear of its grant when the wait is over, and have kept it from everybody until then."""
     world = World("a", "b")
     world.submit(READ)
@@ -235,7 +235,7 @@ def test_a_write_that_waits_for_a_lost_leader_goes_to_the_next_one_as_soon_as_it
 
 
 @pytest.mark.parametrize("body", [READ, put()])
-def test_who_is_sent_back_to_a_leader_that_stands_still_asks_on(body: Body) -> None:
+def test_redirect_to_a_stalled_leader_tries_other_servers(body: Body) -> None:
     """The others do not know yet that it is gone."""
     world = World("a", "b")
     call = world.submit(body, timeout=60, numbered=body is not READ)
@@ -320,7 +320,7 @@ def test_a_leader_that_was_waited_for_is_asked_at_once() -> None:
     assert len(world.sent) == before + 1
 
 
-def test_two_servers_that_name_each_other_are_asked_with_pauses() -> None:
+def test_servers_that_redirect_to_each_other_are_retried_with_backoff() -> None:
     world = World("a", "b")
     call = world.submit(put(), timeout=5)
     world.fetch()
@@ -358,7 +358,7 @@ def test_a_refusal_without_effect_is_tried_on_until_the_deadline(
     assert error.text == "no"  # an agent tells here why it can't reach the servers
 
 
-def test_a_write_that_gets_no_registration_in_its_time_says_that_nobody_leads() -> None:
+def test_write_whose_registration_times_out_reports_no_leader() -> None:
     """An agent answers at the end of the time that it was given, which must not be after the write's own."""
     world = World("agent")
     call = world.submit(put(), timeout=1.5, numbered=True)
@@ -402,7 +402,7 @@ def test_a_leader_that_we_do_not_know_makes_us_ask_for_the_list() -> None:
     assert ServersRequest() in bodies
 
 
-def test_a_lost_connection_sends_reads_elsewhere_at_once() -> None:
+def test_lost_connection_moves_reads_to_another_server_at_once() -> None:
     world = World("a", "b")
     call = world.submit(READ)
     first, _ = world.one()
@@ -426,7 +426,7 @@ def test_requests_that_any_server_answers_stay_at_one() -> None:
 
 @pytest.mark.parametrize("body", [AgentBeat("n1"), Read(KvGet("k"), "stale")], ids=["beat", "stale read"])
 @pytest.mark.parametrize("code", ["no-leader", "busy"])
-def test_what_any_server_answers_goes_elsewhere_when_one_refuses(body: Body, code: str) -> None:
+def test_stale_read_moves_to_another_server_after_a_refusal(body: Body, code: str) -> None:
     world = World("a", "b")
     world.submit(body)
     first, request = world.one()
@@ -468,7 +468,7 @@ def test_a_one_shot_that_was_never_sent_is_tried_on() -> None:
     assert world.done == {call: Written(Done(9))}
 
 
-def test_numbered_writes_share_one_registration() -> None:
+def test_deduplicated_writes_share_one_registration() -> None:
     world = World("a")
     calls = [world.submit(put(str(n)), numbered=True) for n in range(3)]
     world.registered(77)
@@ -483,7 +483,7 @@ def test_numbered_writes_share_one_registration() -> None:
     assert (written(world.one()[1]).number, world.sent[-1][1].body) == (4, Write(put().command, 77, 4, 4))
 
 
-def test_the_lowest_outstanding_number_is_told() -> None:
+def test_lowest_outstanding_sequence_number_is_sent() -> None:
     world = World("a")
     for n in range(4):
         world.submit(put(str(n)), numbered=True, timeout=30)
@@ -501,7 +501,7 @@ def test_the_lowest_outstanding_number_is_told() -> None:
 @pytest.mark.parametrize(
     "body", [Read(KvGet("a"), index=7, wait_ms=9_000), elsewhere("dc2", READ)], ids=["wait", "elsewhere"]
 )
-def test_servers_are_told_of_a_wait_that_was_given_up(body: Body) -> None:
+def test_servers_are_notified_of_an_abandoned_wait(body: Body) -> None:
     world = World("a")
     call, quick = world.submit(body), world.submit(READ)
     (server, waiting), _ = world.fetch()
@@ -511,7 +511,7 @@ def test_servers_are_told_of_a_wait_that_was_given_up(body: Body) -> None:
     assert [(to, one.body) for to, one in world.fetch()] == [(server, Unsubscribe(0, waiting.id))]
 
 
-def test_a_write_that_nobody_waits_for_any_more_is_not_outstanding() -> None:
+def test_abandoned_write_is_not_outstanding() -> None:
     world = World("a")
     given_up, timed_out = world.submit(put("1"), numbered=True), world.submit(put("2"), 2.0, numbered=True)
     world.registered()
@@ -733,7 +733,7 @@ def test_a_denied_registration_fails_those_that_wait_for_it() -> None:
     assert world.error(call).code == "denied"
 
 
-def test_an_identity_that_is_in_use_is_drawn_again() -> None:
+def test_client_id_in_use_is_generated_again() -> None:
     """An earlier attempt to register got through and its answer was lost; nobody need see it."""
     world = World("a")
     call = world.submit(put(), numbered=True)
@@ -787,7 +787,7 @@ def test_the_number_of_calls_is_bounded() -> None:
     world.submit(READ)
 
 
-def test_calls_that_are_passed_on_leave_places_for_the_clients_own() -> None:
+def test_forwarded_calls_leave_quota_for_the_clients_own() -> None:
     world = World("a", connect=False)
     for _ in range(MAX_CALLS - OWN_CALLS):
         world.submit(READ, timeout=5, token="theirs")
@@ -822,7 +822,7 @@ def test_the_list_of_servers_is_followed() -> None:
     assert asked_for_list(world)
 
 
-def test_a_list_that_leads_to_nobody_is_asked_for_again_soon() -> None:
+def test_server_list_without_reachable_servers_is_refreshed_soon() -> None:
     """All servers have moved. They are found by their names, and need a while to agree on where they are."""
     world = World("seed", connect=False)
     world.core.connected("seed", world.now)
@@ -930,7 +930,7 @@ def test_a_client_that_remembers_its_cluster_is_not_led_away_at_its_start() -> N
     assert world.run(60) == "new"
 
 
-def test_a_cluster_that_was_founded_anew_is_followed() -> None:
+def test_client_follows_a_rebootstrapped_cluster() -> None:
     world = Sites()
     world.says |= dict.fromkeys(("m1", "m2"), "new")
     world.says["m3"] = ""
@@ -990,7 +990,7 @@ def test_where_one_of_two_keys_is_rejected_the_other_is_tried() -> None:
     assert servers.targets == {"a": "next"}, "the old key is forgotten"
 
 
-def test_who_is_rejected_asks_the_others_for_new_keys_soon_but_once() -> None:
+def test_rejected_client_fetches_new_keys_from_the_others_once() -> None:
     world = World("a", "b", connect=False)
     world.core.connected("a", world.now)
     for expected in (1, 1, 0):
@@ -1046,7 +1046,7 @@ def test_a_leader_that_has_moved_is_sought_where_it_was_first() -> None:
     assert set(servers.targets) == {"a-old", "b"}
 
 
-def test_an_agent_is_never_left_for_the_servers_behind_it() -> None:
+def test_client_never_bypasses_its_agent_for_the_servers() -> None:
     core = ClientCore({"ipc:///agent": ""}, 0.0, rng=random.Random(1))
     core.connected("ipc:///agent", 0.0)
     call = core.new_call(READ, 0.0, timeout=100)
@@ -1099,7 +1099,7 @@ def view(request: Request, index: int, previous: int) -> View:
     return View(request.body.subscription, index, previous, KvPairs(()))
 
 
-def test_views_come_in_order_and_a_gap_begins_anew() -> None:
+def test_views_arrive_in_order_and_a_gap_resubscribes() -> None:
     world = World("a")
     server, request = subscribe(world)
     world.reply(server, request, view(request, 5, 0))
@@ -1170,7 +1170,7 @@ def test_a_subscriber_hears_when_the_server_has_caught_up_though_nothing_changes
     assert indexes(world) == [120]
 
 
-def test_a_cluster_that_was_founded_anew_is_believed_once_it_is_proved_to_be_current() -> None:
+def test_rebootstrapped_cluster_is_trusted_once_proved_current() -> None:
     world, server, _ = moved_to_one_that_lags()
     _, again = prove_current(world)
     world.reply(server, again, view(again, 50, 0))
@@ -1252,7 +1252,7 @@ def test_a_refused_subscription_goes_to_another_server(code: str) -> None:
     assert again.body == request.body
 
 
-def test_a_subscription_that_is_always_refused_is_asked_for_less_often_and_told_once() -> None:
+def test_refused_subscription_backs_off_and_is_logged_once() -> None:
     world = World("a")
     subscribe(world)
     answered = 0
@@ -1290,7 +1290,7 @@ def test_credit_is_given_back_only_for_what_was_taken() -> None:
     assert sum(r.body.credit for _, r in world.fetch() if isinstance(r.body, Credit)) == 8
 
 
-def test_who_reads_nothing_is_sent_no_more_by_other_servers_and_goes_on_when_he_reads() -> None:
+def test_slow_subscriber_gets_no_more_from_other_servers_and_resumes_when_it_reads() -> None:
     world = World("a", "b")
     server, request = subscribe(world)
     index, unread = 0, list[Subscription]()
@@ -1309,7 +1309,7 @@ def test_who_reads_nothing_is_sent_no_more_by_other_servers_and_goes_on_when_he_
     assert sum(r.body.credit for _, r in world.fetch() if isinstance(r.body, Credit)) == CREDIT
 
 
-def test_a_subscription_whose_credit_could_not_be_sent_is_made_anew() -> None:
+def test_subscription_whose_credit_could_not_be_sent_is_recreated() -> None:
     world = World("a")
     server, request = subscribe(world)
     for index in range(1, 9):
@@ -1324,7 +1324,7 @@ def test_a_subscription_whose_credit_could_not_be_sent_is_made_anew() -> None:
     assert [each.index for _, each in world.core.take_views() if isinstance(each, View)] == [9]
 
 
-def test_the_end_of_a_subscription_is_told_until_it_could_be_sent() -> None:
+def test_unsubscribe_is_retried_until_it_is_sent() -> None:
     world = World("a")
     server, request = subscribe(world)
     world.reply(server, request, view(request, 1, 0))

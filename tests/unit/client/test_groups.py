@@ -249,7 +249,7 @@ def value(result: ReplyBody | RequestError) -> bytes:
     return result.value.pairs[0].value
 
 
-def test_who_has_no_groups_asks_for_none() -> None:
+def test_client_without_groups_does_not_request_the_shard_map() -> None:
     world = World()
     assert world.ask(put(A)) == Written(Done(502))
     world.wait(100)
@@ -286,7 +286,7 @@ def test_while_keys_are_on_their_way_a_write_waits() -> None:
     assert len(world.group.applied) == 1
 
 
-def test_keys_that_do_not_arrive_in_time_are_no_leader_in_time() -> None:
+def test_keys_that_do_not_arrive_in_time_give_a_no_leader_error() -> None:
     world = World()
     world.leave()
     call = world.submit(put(A), timeout=3)
@@ -353,7 +353,7 @@ def test_what_is_in_several_clusters_must_be_asked_for_apart() -> None:
     assert isinstance(world.ask(Read(KvList(""))), ConflictError)
 
 
-def test_an_index_of_the_first_cluster_means_nothing_in_a_group() -> None:
+def test_root_cluster_index_is_not_used_in_a_group() -> None:
     """The group may have reached that index before, with a change that the caller has not seen."""
     world = World()
     world.move()
@@ -368,7 +368,7 @@ def test_an_index_of_the_first_cluster_means_nothing_in_a_group() -> None:
         assert (asked.index, asked.wait_ms) == (understood, 5 if understood else 0)
 
 
-def test_a_write_that_another_client_has_numbered_is_left_to_that() -> None:
+def test_write_sequenced_by_another_client_is_left_to_that_client() -> None:
     world = World()
     world.main.results[7] = {}
     world.move()
@@ -383,7 +383,7 @@ def test_a_write_that_another_client_has_numbered_is_left_to_that() -> None:
     assert isinstance(world.group.seen[-1].body, Write), "it is asked directly"
 
 
-def test_a_program_behind_an_agent_sends_only_writes_elsewhere() -> None:
+def test_program_behind_an_agent_reroutes_only_writes() -> None:
     world = World(agent=True)
     world.move()
 
@@ -451,7 +451,7 @@ def test_a_list_of_keys_in_several_clusters_is_put_together(seed: int) -> None:
             assert listed(world, query).value == folded_keys(there, query)
 
 
-def test_nobody_waits_for_changes_in_several_clusters() -> None:
+def test_blocking_read_across_several_clusters_is_refused() -> None:
     world = World()
     world.move()
     for index in 0, 5:
@@ -465,7 +465,7 @@ def test_nobody_waits_for_changes_in_several_clusters() -> None:
 # --- subscriptions ------------------------------------------------------------------------------------------------------
 
 
-def test_a_subscription_goes_on_at_the_new_home_and_comes_back() -> None:
+def test_subscription_follows_its_keys_to_a_group_and_back() -> None:
     world = World()
     subscription = world.core.subscribe(KvGet(A), world.now)
     world.turn()
@@ -530,7 +530,7 @@ def test_the_end_of_a_subscription_in_a_group_ends_no_other() -> None:
     assert world.core.abandon_subscriptions() == [here]
 
 
-def test_what_is_no_key_is_subscribed_to_in_the_first_cluster() -> None:
+def test_non_key_subscription_goes_to_the_root_cluster() -> None:
     world = World()
     world.move()
     world.ask(Read(KvGet(A)))
@@ -560,7 +560,7 @@ def test_keys_of_a_group_that_has_ended_are_found_again() -> None:
 
 
 @pytest.mark.parametrize("asked_before", [True, False])
-def test_a_group_that_ends_soon_after_an_operator_asked_for_it_holds_up_nobody(asked_before: bool) -> None:
+def test_group_removed_soon_after_an_operator_request_blocks_no_call(asked_before: bool) -> None:
     world = World()
     world.move()
     world.ask(Read(ListGroups()))
@@ -575,7 +575,7 @@ def test_a_group_that_ends_soon_after_an_operator_asked_for_it_holds_up_nobody(a
     assert value(world.ask(Read(KvGet(A)))) == b"v"
 
 
-def test_a_write_that_may_have_reached_a_group_that_ended_is_not_sent_elsewhere() -> None:
+def test_write_that_may_have_reached_a_removed_group_is_not_rerouted() -> None:
     world = World()
     world.move()
     world.ask(put(A, b"1"))

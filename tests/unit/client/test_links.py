@@ -88,7 +88,7 @@ class Named:
         return dict(self.core.targets)
 
 
-def test_a_name_stands_for_all_its_addresses_until_a_server_is_up(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_name_resolves_to_all_its_addresses_until_a_server_is_up(monkeypatch: pytest.MonkeyPatch) -> None:
     named = Named(monkeypatch)
     call = begin_heartbeat(named.core)
     assert named.targets() == {}

@@ -135,7 +135,7 @@ def test_once_lost_is_lost() -> None:
     assert refused.lost
 
 
-def test_a_loss_that_is_told_during_a_look_at_the_clock_stays() -> None:
+def test_loss_reported_during_a_clock_check_is_kept() -> None:
     """The thread that renews hears of it while the one that works asks whether the lock is lost."""
     told: list[Guard] = []
 
@@ -161,7 +161,7 @@ def test_an_older_renewal_does_not_shorten_the_time() -> None:
     assert guard.safe_until == safe_until
 
 
-def test_check_looks_at_the_clock() -> None:
+def test_check_reads_the_clock() -> None:
     clock = Clock()
     hold = Hold(LockSettings("job", ttl=TTL), Guard(TTL, clock), "s1", tokens=(9,))
     hold.check()
@@ -198,7 +198,7 @@ def test_a_session_is_renewed_once_for_all_its_locks(answer: Renewed | NotFoundE
     assert [not hold.guard.lost for hold in holds] == renewed
 
 
-def test_a_holder_whose_renewals_are_refused_is_told_so() -> None:
+def test_holder_is_notified_when_renewals_are_refused() -> None:
     clock = Clock()
     held, hold = renewals.Renewals(clock), Hold(LockSettings("l", ttl=TTL), Guard(TTL, clock), "s", tokens=(9,))
     held.add(hold, list)
@@ -219,7 +219,7 @@ def test_a_lock_that_was_lost_keeps_its_reason_though_a_renewal_is_refused_later
         hold.check()
 
 
-def test_a_loss_between_the_grant_and_the_holders_first_look_is_told_at_once() -> None:
+def test_loss_between_grant_and_first_check_is_reported_at_once() -> None:
     clock = Clock()
     held, hold = renewals.Renewals(clock), Hold(LockSettings("l", ttl=TTL), Guard(TTL, clock), "s", tokens=(9,))
     held.add(hold, list)
@@ -263,7 +263,7 @@ def test_a_session_ends_with_the_last_of_its_locks() -> None:
     assert ended == [[], [], [DestroySession(first.session)], [DestroySession(alone.session)]]
 
 
-def test_several_locks_of_which_one_is_refused_leave_nothing_behind() -> None:
+def test_partly_refused_set_of_locks_leaves_nothing_held() -> None:
     held = renewals.Renewals(Clock())
     outer = new_hold(LockSettings("b"), Clock())
     held.add(outer, list)
@@ -277,7 +277,7 @@ def test_several_locks_of_which_one_is_refused_leave_nothing_behind() -> None:
     assert len(held) == 2
 
 
-def test_a_loss_is_due_to_be_told_while_a_renewal_is_under_way() -> None:
+def test_loss_is_reported_while_a_renewal_is_in_flight() -> None:
     clock = Clock()
     held = renewals.Renewals(clock)
     hold = Hold(LockSettings("l", ttl=TTL), Guard(TTL, clock), "s", tokens=(9,))
@@ -386,9 +386,7 @@ def test_a_waiter_notices_that_its_place_or_its_session_is_gone() -> None:
 
 @pytest.mark.parametrize("queued", [False, True])
 @pytest.mark.parametrize("lives", [False, True])
-def test_a_grant_that_is_heard_of_after_the_ttl_is_no_lock_until_the_session_is_renewed(
-    queued: bool, lives: bool
-) -> None:
+def test_grant_received_after_the_ttl_is_not_held_until_the_session_is_renewed(queued: bool, lives: bool) -> None:
     clock, hold, steps = waiting(wait=None)
     asked(steps)
     if queued:
@@ -429,7 +427,7 @@ def test_a_lock_whose_every_answer_comes_after_the_ttl_is_left_to_others(wait: f
         steps.send(AcquiredLocks(9, tokens=(8,)))
 
 
-def test_a_session_that_ended_while_nobody_answered_is_no_wrong_request() -> None:
+def test_session_that_expired_during_an_outage_is_not_an_invalid_request() -> None:
     clock, _, steps = waiting(wait=None)
     asked(steps)
     clock.now += TTL
@@ -437,7 +435,7 @@ def test_a_session_that_ended_while_nobody_answered_is_no_wrong_request() -> Non
         steps.throw(InvalidError("invalid session 'mine'"))
 
 
-def test_other_refusals_are_no_reason_to_ask_in_the_old_way() -> None:
+def test_other_refusals_do_not_fall_back_to_the_old_request() -> None:
     for settings, error in (
         (LockSettings("job"), ConflictError("it has 3 places for others")),
         (LockSettings("job", shared=True), ConflictError("AcquireLocks needs feature level 5, the cluster is at 4")),
@@ -501,7 +499,7 @@ def test_a_lock_that_became_free_with_the_request_for_it_is_not_waited_for() -> 
     assert hold.token == queued.index
 
 
-def test_a_waiter_is_told_why_it_waits_no_longer() -> None:
+def test_waiter_gets_the_reason_why_its_wait_ended() -> None:
     _, steps = waiting_for_two()
     with pytest.raises(TimedOutError, match="place"):
         steps.send(of_session(9))
@@ -676,7 +674,7 @@ async def test_an_async_fenced_write_that_is_refused_is_a_loss_at_once() -> None
             await asyncio.wait_for(lock.lost.wait(), 60)
 
 
-def test_a_holder_is_told_why_an_operator_has_released_its_lock(clock: Clock) -> None:
+def test_holder_gets_the_reason_for_a_forced_release(clock: Clock) -> None:
     script = LockServer()
     with fake_server(script) as server, Client([server.target]) as client:
         lock = client.lock("job", ttl=60.0)
@@ -691,7 +689,7 @@ def test_a_holder_is_told_why_an_operator_has_released_its_lock(clock: Clock) ->
         assert kinds(script)[-2:] == [ReleaseLocks, DestroySession]
 
 
-def test_an_unanswered_renewal_holds_nobody_up(clock: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unanswered_renewal_blocks_no_other(clock: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
     script = LockServer()
     script.renew = False
 
@@ -708,7 +706,7 @@ def test_an_unanswered_renewal_holds_nobody_up(clock: Clock, monkeypatch: pytest
     assert kinds(script)[-2:] == [ReleaseLocks, DestroySession]
 
 
-def test_who_does_not_get_the_lock_leaves_nothing_behind() -> None:
+def test_failed_acquire_leaves_no_state() -> None:
     script = LockServer()
     script.granted = False
     with fake_server(script) as server, Client([server.target]) as client:
@@ -735,7 +733,7 @@ AGAIN = [CreateSession, AcquireLocks, ReleaseLocks, DestroySession, CreateSessio
 
 
 @pytest.mark.usefixtures("clock")
-def test_a_waiter_whose_session_has_ended_queues_anew() -> None:
+def test_waiter_whose_session_expired_queues_again() -> None:
     script = Away()
     told: list[int] = []
     with fake_server(script) as server, Client([server.target]) as client:
@@ -747,7 +745,7 @@ def test_a_waiter_whose_session_has_ended_queues_anew() -> None:
 
 @pytest.mark.usefixtures("clock")
 @pytest.mark.asyncio
-async def test_an_async_waiter_whose_session_has_ended_queues_anew() -> None:
+async def test_async_waiter_whose_session_expired_queues_again() -> None:
     script = Away()
     with fake_server(script) as server:
         async with AsyncClient([server.target]) as client, client.lock("job") as lock:
@@ -874,7 +872,7 @@ async def test_an_error_of_one_holder_costs_no_other_its_lock(clock: Clock) -> N
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("times", [1, 2])
-async def test_an_async_waiter_that_is_cancelled_leaves_nothing_behind(times: int) -> None:
+async def test_cancelled_async_waiter_leaves_no_state(times: int) -> None:
     script = LockServer()
     script.granted = False
     with fake_server(script) as server:
@@ -893,7 +891,7 @@ async def test_an_async_waiter_that_is_cancelled_leaves_nothing_behind(times: in
 
 
 @pytest.mark.asyncio
-async def test_who_is_cancelled_before_it_has_a_session_leaves_none_behind() -> None:
+async def test_waiter_cancelled_before_it_has_a_session_leaves_none() -> None:
     script = LockServer()
 
     def without_answer(request: Request) -> ReplyBody | None:
@@ -934,7 +932,7 @@ def test_all_locks_of_a_client_are_renewed_together(clock: Clock, together: bool
             assert not any(lock.lost.is_set() for lock in held if lock is not held[7])
 
 
-def test_a_waiter_that_is_interrupted_twice_leaves_nothing_behind() -> None:
+def test_waiter_interrupted_twice_leaves_no_state() -> None:
     """The second Ctrl-C comes while it leaves the queue."""
     script = LockServer()
     script.granted = False

@@ -51,7 +51,7 @@ def test_what_changed_meanwhile_is_asked_for_again_and_then_at_once() -> None:
     assert (keys(pages.result), pages.result.index) == ("ab", 20)
 
 
-def test_what_stands_alone_and_very_long_lists_are_asked_for_once() -> None:
+def test_single_results_and_very_long_lists_are_requested_once() -> None:
     checks = Pages(ListChecks())
     checks.add(ReadResult(1, Checks((), "n1")))
     checks.add(ReadResult(2, Checks(())))
@@ -63,7 +63,7 @@ def test_what_stands_alone_and_very_long_lists_are_asked_for_once() -> None:
     assert keys.complete
 
 
-def test_indexes_of_a_restricted_token_tell_nothing() -> None:
+def test_indexes_of_a_restricted_token_are_not_compared() -> None:
     pages = Pages(KvList("", keys_only=True))
     pages.add(page("a", "a", 10, filtered=True))
     pages.add(page("b", "", 11, filtered=True))

@@ -101,7 +101,7 @@ async def test_only_what_a_prepared_query_chooses_is_passed_on() -> None:
     world.close()
 
 
-async def test_while_the_line_is_cut_an_answer_tells_its_age() -> None:
+async def test_answer_reports_its_age_during_a_partition() -> None:
     answers, there = StaleCache(None), There()
     asked = asyncio.ensure_future(read(answers, there))
     await there.say(view(5))
@@ -113,7 +113,7 @@ async def test_while_the_line_is_cut_an_answer_tells_its_age() -> None:
         await read(answers, there, Read(KvGet("other"), "stale"))
 
 
-async def test_who_waits_for_a_change_is_told_of_it_or_that_there_was_none() -> None:
+async def test_blocking_read_reports_a_change_or_none() -> None:
     answers, there = StaleCache(None), There()
     waiting = asyncio.ensure_future(read(answers, there, Read(KvGet("a"), "stale", index=5, wait_ms=9_000)))
     await there.say(view(5))
@@ -189,7 +189,7 @@ async def test_made_up_names_push_out_no_answer_of_others(
     assert value(await read(answers, there, Read(KvGet("known"), "stale"))) == bytes(1)
 
 
-async def test_who_waits_for_many_services_to_come_is_told_of_each(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_waiters_for_many_missing_services_are_each_woken(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "MAX_BYTES", 64 * 10_000)
     answers, there = StaleCache(None), There()
     waits = [Read(KvGet(str(number)), "stale", index=5, wait_ms=60_000) for number in range(100)]
@@ -202,7 +202,7 @@ async def test_who_waits_for_many_services_to_come_is_told_of_each(monkeypatch: 
     assert len(answers._kept) < 25
 
 
-async def test_answers_are_bounded_and_end_when_nobody_uses_them(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_answers_are_bounded_and_expire_when_unused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "MAX_BYTES", 64 * 10_000)
     answers, there = StaleCache(None), There()
     for number in range(200):

@@ -107,14 +107,14 @@ async def failure(work: "asyncio.Future[Any]") -> type[CoorddError]:
     return type(raised.value)
 
 
-async def test_it_tells_how_far_it_is_and_which_servers_there_are_now(line: WanLink) -> None:
+async def test_link_reports_its_round_trip_and_current_servers(line: WanLink) -> None:
     await until(lambda: line.state.round_trip_us)
     expected = tuple(ServerElsewhere(address, "n" * 40) for address in ("10.2.0.9:8311", "s1.lan:8311"))
     assert line.state.servers == expected  # a name outlives its address
     assert line.state.contact_ms >= 0
 
 
-async def test_when_it_is_cut_requests_end_and_new_ones_do_not_begin(line: WanLink, there: There) -> None:
+async def test_partition_fails_pending_requests_and_refuses_new_ones(line: WanLink, there: There) -> None:
     asked = [asyncio.ensure_future(line.ask(body, "", 50)) for body in (READ, WRITE)]
     await until(lambda: len(there.open) == 2)
     there.connected = frozenset()
@@ -125,7 +125,7 @@ async def test_when_it_is_cut_requests_end_and_new_ones_do_not_begin(line: WanLi
     await until(lambda: line.up)
 
 
-async def test_servers_that_hang_or_belong_to_another_cluster_are_no_path(line: WanLink, there: There) -> None:
+async def test_hanging_or_foreign_servers_are_not_a_path(line: WanLink, there: There) -> None:
     there.silent = True
     await until(lambda: not line.up)
     assert line.state.fault == "silence"
@@ -167,7 +167,7 @@ async def test_a_new_groups_id_is_learned_from_its_first_answer(there: There) ->
 # --- the gateway's process: one line for each datacenter, whatever the others are like ---
 
 
-async def test_a_datacenter_of_which_nonsense_is_known_stops_no_other_line(tmp_path: Path) -> None:
+async def test_invalid_datacenter_entry_stops_no_other_link(tmp_path: Path) -> None:
     server, end = map(Pipe, socket.socketpair())
     names = {"aaa": "no address", "dc2": "127.0.0.1:1"}
     joined = (g.Joined(name, name, (ServerElsewhere(address, "k" * 40),), "") for name, address in names.items())
@@ -203,5 +203,5 @@ async def test_a_datacenter_of_which_nonsense_is_known_stops_no_other_line(tmp_p
         (0, 600.0, 8.0),
     ],
 )
-def test_copying_leaves_half_for_others(size: int, worked: float, rest: float) -> None:
+def test_mirroring_leaves_half_of_the_time_to_others(size: int, worked: float, rest: float) -> None:
     assert rest_after(size, worked) == rest

@@ -6,12 +6,12 @@ from coordd.messages.nesting import MAX_DEPTH, is_nested_deeply
 
 
 @pytest.mark.parametrize("end", ["", "\\"])
-def test_a_text_without_an_end_is_looked_at_once(end: str) -> None:
+def test_unterminated_string_is_scanned_once(end: str) -> None:
     """Else each quote in it costs as much as the whole text: a leader stood still for minutes."""
     assert not is_nested_deeply("{}" * (MAX_DEPTH + 1) + '"' + '\\"' * 200_000 + end)
 
 
-def test_brackets_in_a_text_are_no_levels() -> None:
+def test_brackets_in_strings_are_not_nesting() -> None:
     text = "[" * (MAX_DEPTH + 1)
     assert is_nested_deeply(text)
     assert not is_nested_deeply(f'["{text}", "\\"{text}"]')

@@ -55,7 +55,7 @@ def test_any_nesting() -> None:
 
 
 @pytest.mark.parametrize("data", [b"", b"\xdd\x00\x00\x00", encode([1, "x" * 1000])[:-1], b"\xc1" * 9, b"\xda\x00\x01"])
-def test_what_is_cut_off_is_left_to_the_decoder(data: bytes) -> None:
+def test_truncated_input_is_left_to_the_decoder(data: bytes) -> None:
     assert not has_too_many_values(data, 3)
 
 

@@ -19,7 +19,7 @@ def volume(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 @pytest.mark.parametrize("mode", [0o2775, 0o777])
-def test_in_a_volume_of_another_user_the_data_get_a_folder_of_their_own(volume: Path, mode: int) -> None:
+def test_data_gets_its_own_directory_in_a_volume_of_another_user(volume: Path, mode: int) -> None:
     volume.chmod(mode)
     assert find_data(volume, SERVER) == volume / "server"
     assert find_data(volume / "server", SERVER) == volume / "server"
@@ -27,7 +27,7 @@ def test_in_a_volume_of_another_user_the_data_get_a_folder_of_their_own(volume: 
     assert close_to_others(volume, SERVER) == "all users", "it can't be closed, so nothing secret is kept in it"
 
 
-def test_a_folder_of_another_user_is_used_if_only_the_service_can_look_into_it(
+def test_directory_of_another_user_is_used_if_only_the_service_can_read_it(
     volume: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     volume.chmod(0o2770)
@@ -46,7 +46,7 @@ def test_data_that_are_there_stay_where_they_are(volume: Path, monkeypatch: pyte
     assert find_data(volume, SERVER) == volume
 
 
-def test_nothing_begins_anew_beside_data_that_can_not_be_seen(volume: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_new_data_is_created_next_to_unreadable_data(volume: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """As after a change of the service's user."""
 
     def look(path: Path) -> bool:
@@ -58,13 +58,13 @@ def test_nothing_begins_anew_beside_data_that_can_not_be_seen(volume: Path, monk
     assert find_data(volume, SERVER) == volume / "server"
 
 
-def test_root_uses_the_folder_that_is_named(volume: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_root_uses_the_named_directory(volume: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The user of the service would not find what root has put into a folder of its own."""
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     assert find_data(volume, SERVER) == volume
 
 
-def test_a_folder_of_its_own_is_used_itself(tmp_path: Path) -> None:
+def test_own_directory_is_used_directly(tmp_path: Path) -> None:
     assert find_data(tmp_path, SERVER) == tmp_path
     assert find_data(tmp_path / "missing", SERVER) == tmp_path / "missing"
 
@@ -82,7 +82,7 @@ def test_what_was_opened_to_a_group_is_closed_again(tmp_path: Path) -> None:
     assert {file.stat().st_mode & 0o7777 for file in files} == {0o600}
 
 
-def test_a_folder_for_other_things_stays_open(tmp_path: Path) -> None:
+def test_shared_directory_stays_open(tmp_path: Path) -> None:
     (tmp_path / "letters").touch()
     tmp_path.chmod(0o755)
     assert close_to_others(tmp_path, SERVER) == "all users"

@@ -9,7 +9,7 @@ import pytest
 from coordd.processes.file_access import exists, exposure, is_directory, is_file, strangers
 
 
-def test_each_kind_of_path_is_told(tmp_path: Path) -> None:
+def test_each_kind_of_path_is_detected(tmp_path: Path) -> None:
     file, link = tmp_path / "file", tmp_path / "link"
     file.touch()
     link.symlink_to(tmp_path / "missing")
@@ -28,9 +28,7 @@ def test_what_cannot_be_looked_at_is_an_error(tmp_path: Path, look: Callable[[Pa
     ("mode", "group", "who"),
     [(0o400, 4711, ""), (0o440, 0, ""), (0o440, 8310, ""), (0o440, 4711, "group 4711"), (0o444, 8310, "all users")],
 )
-def test_the_group_of_the_service_is_no_stranger(
-    monkeypatch: pytest.MonkeyPatch, mode: int, group: int, who: str
-) -> None:
+def test_group_of_the_service_is_trusted(monkeypatch: pytest.MonkeyPatch, mode: int, group: int, who: str) -> None:
     """Kubernetes gives secrets to it with mode 0440; systemd does so to root's, and names the user in a list beside that."""
     monkeypatch.setattr(os, "getgroups", lambda: [8310])
     monkeypatch.setattr(os, "getegid", lambda: 8311)

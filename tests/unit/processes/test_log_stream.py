@@ -32,7 +32,7 @@ def test_lines_come_in_order_and_whole(tmp_path: Path) -> None:
     os.close(descriptor)
 
 
-def test_lines_lost_on_a_full_disk_are_counted_once_there_is_room(tmp_path: Path) -> None:
+def test_lines_lost_on_a_full_disk_are_counted_once_there_is_space(tmp_path: Path) -> None:
     descriptor = os.open("/dev/full", os.O_WRONLY)
     stream = LogStream(descriptor)
     stream.write("one\ntwo\n")
@@ -47,7 +47,7 @@ def test_lines_lost_on_a_full_disk_are_counted_once_there_is_room(tmp_path: Path
     os.close(file)
 
 
-def test_a_pipe_that_nobody_reads_makes_nobody_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unread_pipe_never_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_stream, "MAX_WAITING_BYTES", 100)
     with full_pipe() as (reading, writing):
         stream = LogStream(writing)

@@ -10,7 +10,7 @@ import pytest
 from coordd.processes.sd_notify import ServiceManager
 
 
-def test_it_is_told_of_start_reload_life_and_end(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_systemd_is_notified_of_start_reload_watchdog_and_stop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     now = 1000.0
     monkeypatch.setattr(time, "monotonic", lambda: now)
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as heard:

@@ -175,7 +175,7 @@ def test_reads_and_the_lease_need_a_majority(shape: Shape, answering: set[str]) 
 
 
 @given(shape=shapes(), answering=some)
-def test_a_leader_goes_on_while_a_majority_of_each_half_answers(shape: Shape, answering: set[str]) -> None:
+def test_leader_continues_while_a_majority_of_each_half_answers(shape: Shape, answering: set[str]) -> None:
     cluster, leader = led(shape)
     cluster.advance(cluster.settings.election_timeout * 0.7)
     cluster.tick("a")

@@ -77,7 +77,7 @@ def test_rule_27_a_learner_votes_when_asked(pre: bool) -> None:
     assert votes(cluster) == [("b", 1, True, pre)]
 
 
-def test_rule_29_a_candidate_that_the_voter_does_not_know_is_judged_like_any_other() -> None:
+def test_rule_29_unknown_candidate_is_treated_like_any_other() -> None:
     cluster = Cluster()
     cluster.advance(1)
     cluster.receive(request(1, "z", "a"))
@@ -96,7 +96,7 @@ def test_a_vote_is_counted_once_whatever_is_repeated() -> None:
 # --- timers (rules 16, 17) --------------------------------------------------------------------------------------------
 
 
-def test_rule_16_the_timer_is_never_shorter_than_the_time_for_which_others_are_deaf() -> None:
+def test_rule_16_election_timer_is_never_shorter_than_leader_stickiness() -> None:
     for seed in range(50):
         cluster = Cluster(seed=seed)
         cluster.receive(heartbeat(1, "b", "a"))
@@ -192,7 +192,7 @@ def test_rule_19_a_pre_vote_for_another_term_is_not_counted(term: Term) -> None:
     assert (cluster["a"].role, cluster["a"].replica.term) == (Role.CANDIDATE, 6)
 
 
-def test_rule_19_answers_that_come_when_nobody_asks_are_ignored() -> None:
+def test_rule_19_unsolicited_vote_responses_are_ignored() -> None:
     cluster = Cluster()
     cluster.receive(refusal(0, "b", "a", pre=True))
     ready(cluster)
@@ -241,7 +241,7 @@ def test_rule_21_a_pre_vote_never_clears_a_vote() -> None:
     assert cluster["a"].replica.vote == "b"
 
 
-def test_a_pre_vote_for_the_present_term_is_judged_like_a_vote() -> None:
+def test_pre_vote_for_the_current_term_is_treated_like_a_vote() -> None:
     cluster = Cluster(terms={"a": 1})
     cluster.advance(1)
     cluster.receive(request(1, "b", "a", pre=True))
@@ -344,7 +344,7 @@ def test_rule_31_the_leader_is_forgotten_when_the_term_moves_on_without_one() ->
 
 @pytest.mark.parametrize("pre", [False, True])
 @pytest.mark.parametrize("hearer", ["a", "b"])
-def test_rule_25_whoever_hears_a_leader_ignores_candidates_wholly(hearer: str, pre: bool) -> None:
+def test_rule_25_follower_with_a_live_leader_ignores_candidates(hearer: str, pre: bool) -> None:
     """Follower and leader alike: no answer, no new term, no write."""
     cluster, _ = with_leader()
     before = cluster[hearer].replica.term
@@ -353,7 +353,7 @@ def test_rule_25_whoever_hears_a_leader_ignores_candidates_wholly(hearer: str, p
 
 
 @pytest.mark.parametrize("pre", [False, True])
-def test_rule_25_after_an_election_timeout_candidates_are_judged_again(pre: bool) -> None:
+def test_rule_25_candidates_are_considered_again_after_an_election_timeout(pre: bool) -> None:
     cluster, _ = with_leader()
     cluster.advance(T)
     cluster.receive(request(9, "c", "b", (9, 9), pre=pre))
@@ -375,7 +375,7 @@ def silent(gone: str, names: str = "abc") -> Cluster:
 
 
 @pytest.mark.parametrize("pre", [False, True])
-def test_rule_25_59_a_leader_that_cannot_be_reached_is_still_promised_its_lease(pre: bool) -> None:
+def test_rule_25_59_unreachable_leader_keeps_its_lease(pre: bool) -> None:
     """Its connections may have broken while it lives. Beyond the promise only those wait who could reach it."""
     cluster = silent("b")
     cluster.advance(-0.001)
@@ -406,7 +406,7 @@ def test_a_leader_that_can_be_reached_is_waited_for_and_looked_for_again() -> No
     assert cluster["b"].replica.election_due <= cluster.now + 0.05 * T
 
 
-def test_whoever_campaigned_in_vain_for_a_leader_that_is_gone_tries_again_soon() -> None:
+def test_failed_campaign_after_losing_the_leader_is_retried_soon() -> None:
     """Timers begin above the time for which others are deaf, and these are not."""
     cluster = silent("bc")
     for _ in range(10):
@@ -444,7 +444,7 @@ def test_a_leader_that_came_back_with_a_shorter_log_is_asked_for_the_vote_that_o
 # --- more of stickiness -----------------------------------------------------------------------------------------------
 
 
-def test_rule_25_a_pre_candidate_judges_candidates_though_it_heard_a_leader_lately() -> None:
+def test_rule_25_pre_candidate_considers_candidates_despite_a_recent_leader() -> None:
     cluster, _ = with_leader()
     cluster.crash("a")
     cluster.campaign("b")
@@ -453,7 +453,7 @@ def test_rule_25_a_pre_candidate_judges_candidates_though_it_heard_a_leader_late
 
 
 @pytest.mark.parametrize("what", ["pre-vote refusal", "refused vote", "beat answer"])
-def test_rule_25_a_higher_term_alone_does_not_end_the_promise_to_a_leader(what: str) -> None:
+def test_rule_25_higher_term_alone_does_not_end_the_lease_grant(what: str) -> None:
     """The leader's lease rests on it: whoever answered a heartbeat is deaf for T, also if a late answer of somebody else
     teaches it a higher term meanwhile."""
     cluster = Cluster(terms=dict.fromkeys("abc", 1))
@@ -489,7 +489,7 @@ def test_rule_24_the_leader_itself_may_ask(pre: bool) -> None:
 
 
 @pytest.mark.parametrize("empty", [False, True])
-def test_rule_23_32_a_returning_server_deposes_nobody(empty: bool) -> None:
+def test_rule_23_32_returning_server_does_not_depose_the_leader(empty: bool) -> None:
     cluster, leader = with_leader()
     term = leader.replica.term
     cluster.isolate("c")
@@ -542,7 +542,7 @@ def test_rule_33_a_leader_that_is_not_heard_steps_down() -> None:
     assert leader.role is not Role.LEADER
 
 
-def test_rule_33_a_leader_that_is_heard_but_hears_nobody_steps_down_and_another_leads() -> None:
+def test_rule_33_leader_that_can_send_but_not_receive_steps_down() -> None:
     """One-way links, the other way round: its followers stay loyal for as long as it speaks."""
     cluster, _ = with_leader()
     cluster.cut = {(sid("b"), sid("a")), (sid("c"), sid("a"))}
@@ -568,7 +568,7 @@ def test_rule_61_a_restarted_server_gives_no_vote_for_one_election_timeout() -> 
     assert votes(cluster) == [("c", 9, True, False)]
 
 
-def test_rule_61_a_promise_made_in_a_term_that_was_not_yet_durable_is_kept_too() -> None:
+def test_rule_61_lease_granted_in_a_term_that_was_not_yet_durable_is_honoured() -> None:
     """A heartbeat is answered before the term is on disk; the restarted server must be deaf all the same."""
     cluster = Cluster()
     cluster.receive(heartbeat(1, "a", "b"))
@@ -585,7 +585,7 @@ def test_rule_61_a_promise_made_in_a_term_that_was_not_yet_durable_is_kept_too()
 # --- whole elections --------------------------------------------------------------------------------------------------
 
 
-def test_rule_61_a_sole_voter_by_an_uncommitted_change_waits_like_anybody() -> None:
+def test_rule_61_sole_voter_by_an_uncommitted_change_waits_like_any_other() -> None:
     """The others may have elected without it: its own configuration may yet be replaced, and they hold a lease."""
     cluster = Cluster(("a", "b"))
     alone = encode_configuration(configuration("a", "b"))
@@ -611,7 +611,7 @@ def test_rule_2_a_candidate_whose_own_vote_is_not_durable_begins_no_newer_term()
     assert cluster.role("a") is Role.PRE_CANDIDATE
 
 
-def test_rule_28_nobody_takes_office_while_a_snapshot_replaces_its_log() -> None:
+def test_rule_28_no_server_becomes_leader_while_installing_a_snapshot() -> None:
     cluster = Cluster()
     cluster.stand("a")
     meta = SnapshotMeta(5, 1, 0, cluster.configuration, 0)
@@ -620,7 +620,7 @@ def test_rule_28_nobody_takes_office_while_a_snapshot_replaces_its_log() -> None
     assert cluster.role("a") is Role.FOLLOWER
 
 
-def test_a_message_for_somebody_else_is_not_for_me() -> None:
+def test_message_for_another_server_is_ignored() -> None:
     cluster = Cluster()
     output = cluster.step("a", _received(append(3, "b", "c", terms=[3])))
     assert (cluster["a"].replica.term, output.write) == (0, None)
@@ -633,7 +633,7 @@ def test_two_leaders_in_one_term_are_a_reason_to_stop() -> None:
         cluster.receive(append(1, "b", "a"))
 
 
-def test_a_candidate_hears_no_order_and_a_follower_none_of_a_stranger() -> None:
+def test_timeout_now_is_ignored_by_candidates_and_from_unknown_servers() -> None:
     """Rule 88: TimeoutNow is for a follower, from its leader, in its term."""
     cluster, _ = with_leader()
     for message in (order(2, "a", "b"), order(0, "a", "b"), order(1, "c", "b")):

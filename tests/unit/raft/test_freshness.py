@@ -18,7 +18,7 @@ def known(cluster: Cluster, name: str) -> tuple[int, float]:
     return cluster[name].raft.vouched(cluster.now)
 
 
-def test_rule_63_a_heartbeat_tells_the_leaders_commit_whatever_the_follower_has() -> None:
+def test_rule_63_heartbeat_carries_the_leaders_commit_whatever_the_follower_has() -> None:
     cluster, _ = with_leader()
     cluster.propose("a", "x")
     cluster.drop(AppendEntries, receiver="b")
@@ -37,7 +37,7 @@ def test_rule_63_a_heartbeat_tells_the_leaders_commit_whatever_the_follower_has(
     assert at > began
 
 
-def test_rule_63_without_an_own_commit_a_leader_knows_no_more_than_it_was_told() -> None:
+def test_rule_63_leader_without_a_commit_in_its_term_knows_only_what_it_received() -> None:
     cluster = Cluster()
     leader = cluster.lead("a")
     assert known(cluster, "a") == (0, NEVER)
@@ -61,7 +61,7 @@ def test_rule_63_a_leader_without_a_lease_says_since_when_it_is_unsure() -> None
     assert leader.leading.confirmed_at == sent
 
 
-def test_rule_63_a_heartbeat_is_no_older_than_the_answer_that_it_names() -> None:
+def test_rule_63_heartbeat_is_not_older_than_the_response_that_it_names() -> None:
     cluster = Cluster()
     heartbeat(cluster, 1, 0)
     assert known(cluster, "b") == (0, NEVER)
@@ -110,7 +110,7 @@ def test_rule_63_what_is_remembered_of_rounds_has_a_bound() -> None:
     assert known(cluster, "b") == (5, cluster.now)
 
 
-def test_rule_63_what_an_earlier_life_answered_proves_nothing() -> None:
+def test_rule_63_response_of_an_earlier_boot_proves_nothing() -> None:
     """A heartbeat that names its answer may have been on its way for as long as this server was down."""
     cluster = Cluster()
     heartbeat(cluster, 1, 0)
@@ -124,7 +124,7 @@ def test_rule_63_what_an_earlier_life_answered_proves_nothing() -> None:
     assert known(cluster, "b") == (5, cluster.now)
 
 
-def test_rule_63_a_leader_says_which_life_of_the_follower_it_heard() -> None:
+def test_rule_63_leader_names_the_boot_of_the_follower_that_it_heard() -> None:
     cluster, _ = with_leader()
     told = cluster["a"].leading.round
     cluster.heartbeat("a")

@@ -160,7 +160,7 @@ def test_a_partitioned_server_is_removed(seed: int) -> None:
 
 
 @seeds
-def test_the_leader_is_cut_off_with_a_part_of_the_others(seed: int) -> None:
+def test_leader_is_partitioned_with_some_of_the_others(seed: int) -> None:
     """LeaderPartitions."""
     lab = Lab(5, seed)
     work = Work(lab)
@@ -194,7 +194,7 @@ def test_slow_votes(slow: str, seed: int) -> None:
 
 
 @seeds
-def test_without_trouble_there_is_none(seed: int) -> None:
+def test_run_without_faults_has_no_violation(seed: int) -> None:
     """NoIssueSanity."""
     lab = Lab(5, seed)
     work = Work(lab)

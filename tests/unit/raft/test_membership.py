@@ -116,7 +116,7 @@ def test_a_promotion_is_marked_first_and_then_begun() -> None:
     assert names(membership.end_joint(begun)) == ("abcd", "", "", "")
 
 
-def test_rule_75_a_new_life_of_a_server_replaces_the_old_one_under_the_same_name() -> None:
+def test_rule_75_new_incarnation_replaces_the_old_one_under_the_same_name() -> None:
     def life(n: int, *, voter: bool) -> Member:
         return msgspec.structs.replace(member("x", voter=voter), id=ServerId(f"x#{n}"))
 
@@ -132,7 +132,7 @@ def standing_by(name: str) -> events.AddServer:
     return events.AddServer(msgspec.structs.replace(member(name, voter=False), standby=True))
 
 
-def test_a_standby_and_a_voter_change_places_in_one_joint_change() -> None:
+def test_standby_and_voter_swap_in_one_joint_change() -> None:
     known = changed(ABC, standing_by("d"))
     begun = changed(known, events.ReplaceVoter(sid("c"), sid("d")))
     assert names(begun) == ("abd", "c", "abc", "")
@@ -269,7 +269,7 @@ def test_rule_71_a_majority_with_space_is_not_changed_for_one_without(full: str,
     assert (change(cluster, remove(removed)).change is Refusal.WOULD_LOSE_QUORUM) is refused
 
 
-def test_rule_71_several_removals_are_judged_by_what_is_left() -> None:
+def test_rule_71_several_removals_are_checked_by_the_remaining_voters() -> None:
     cluster, _ = with_leader(tuple("abcde"))
     cluster.isolate("d", "e")
     cluster.run(2 * T)
@@ -277,7 +277,7 @@ def test_rule_71_several_removals_are_judged_by_what_is_left() -> None:
     assert change(cluster, remove("c", "d")).change is not Refusal.WOULD_LOSE_QUORUM, "a and b of abe"
 
 
-def test_rule_71_a_leader_that_has_not_heard_everybody_yet_says_so_in_place_of_judging_their_health() -> None:
+def test_rule_71_leader_that_has_not_heard_all_servers_reports_that_instead_of_their_health() -> None:
     cluster = Cluster()
     cluster.isolate("c")
     leader = cluster.elect("a")
@@ -290,7 +290,7 @@ def test_rule_71_a_leader_that_has_not_heard_everybody_yet_says_so_in_place_of_j
     assert isinstance(change(cluster, remove("b")).change, Accepted)
 
 
-def test_a_dead_voter_and_a_standby_change_places_once_that_one_has_caught_up() -> None:
+def test_dead_voter_and_standby_swap_once_the_standby_has_caught_up() -> None:
     cluster, leader = with_leader()
     cluster.add("d", empty=True)
     cluster.isolate("d")
@@ -627,7 +627,7 @@ def test_rule_71_a_marked_learner_becomes_a_voter_once_it_has_caught_up() -> Non
     assert [s.entries() for s in cluster.servers.values()] == [leader.entries()] * 4
 
 
-def test_rule_71_learners_that_are_ready_become_voters_together_and_wait_for_nobody() -> None:
+def test_rule_71_ready_learners_are_promoted_together_without_waiting_for_others() -> None:
     cluster, leader = with_leader(learners=("d", "e", "f"))
     cluster.isolate("f")
     cluster.run(2 * T)
@@ -644,7 +644,7 @@ def test_rule_71_learners_that_are_ready_become_voters_together_and_wait_for_nob
     assert voters(leader) == "abcdef"
 
 
-def test_rule_71_a_learner_without_a_state_is_not_promoted_and_keeps_nobody_waiting() -> None:
+def test_rule_71_learner_without_a_state_is_not_promoted_and_delays_no_other() -> None:
     """It could not lead; and if all that are promoted were like that, nobody might be left who could."""
     cluster, leader = with_leader(("a",), ("d", "e"))
     cluster.step("d", events.StateLost())
@@ -737,7 +737,7 @@ def test_rule_71_no_promotion_if_the_healthy_voters_would_not_form_a_quorum() ->
     assert voters(leader) == "abcdeg", "four of six"
 
 
-def test_rule_71_111_a_learner_that_is_being_refilled_is_not_promoted() -> None:
+def test_rule_71_111_resyncing_learner_is_not_promoted() -> None:
     cluster, leader = with_leader(learners=("d",))
     change(cluster, promote("d"))
     cluster.settle()
@@ -746,13 +746,13 @@ def test_rule_71_111_a_learner_that_is_being_refilled_is_not_promoted() -> None:
     assert voters(leader) == "abc"
 
 
-def test_rule_71_111_a_voter_that_is_being_refilled_is_not_healthy() -> None:
+def test_rule_71_111_resyncing_voter_is_not_healthy() -> None:
     cluster, leader = with_leader()
     leader.progress("c").refilling = True
     assert change(cluster, remove("b")).change is Refusal.WOULD_LOSE_QUORUM
 
 
-def test_rule_71_111_no_promotion_while_the_voters_are_being_refilled() -> None:
+def test_rule_71_111_no_promotion_while_the_voters_are_resyncing() -> None:
     cluster, leader = with_leader(learners=("d",))
     change(cluster, promote("d"))
     cluster.settle()
@@ -779,7 +779,7 @@ def test_rule_68_a_removed_follower_hears_of_it_and_stays_quiet() -> None:
     assert (leader.role, leader.replica.term, cluster["c"].role) == (Role.LEADER, term, Role.FOLLOWER)
 
 
-def test_rule_68_the_leader_goes_on_telling_a_removed_server_for_a_while() -> None:
+def test_rule_68_leader_keeps_notifying_a_removed_server_for_a_while() -> None:
     cluster, leader = with_leader()
     cluster.isolate("c")
     change(cluster, remove("c"))
@@ -797,7 +797,7 @@ def test_rule_68_the_leader_goes_on_telling_a_removed_server_for_a_while() -> No
     assert [m.receiver for m in cluster.sent(Heartbeat)] == ["b"]
 
 
-def test_rule_68_a_new_leader_tells_those_who_were_removed_before_its_election() -> None:
+def test_rule_68_new_leader_notifies_servers_removed_before_its_election() -> None:
     cluster, _ = with_leader(tuple("abcd"))
     cluster.isolate("d")
     change(cluster, remove("d"))
@@ -814,7 +814,7 @@ def test_rule_68_a_new_leader_tells_those_who_were_removed_before_its_election()
     assert sorted(leader.leading.peers) == ["a", "c"]
 
 
-def test_rule_68_a_removed_server_that_never_heard_of_it_disturbs_nobody() -> None:
+def test_rule_68_removed_server_that_never_learned_of_it_does_not_disrupt_the_cluster() -> None:
     cluster, leader = with_leader()
     cluster.isolate("c")
     change(cluster, remove("c"))
@@ -825,7 +825,7 @@ def test_rule_68_a_removed_server_that_never_heard_of_it_disturbs_nobody() -> No
     assert (leader.role, leader.replica.term, leader.replica.leader) == (Role.LEADER, term, "a")
 
 
-def test_rule_53_a_leader_that_is_no_voter_does_not_count_itself() -> None:
+def test_rule_53_non_voting_leader_does_not_count_itself() -> None:
     cluster, leader = with_leader()
     change(cluster, remove("a"))
     cluster.persist("a")
@@ -868,7 +868,7 @@ def end_appended(cluster: Cluster) -> None:
                 cluster.persist(name)
 
 
-def test_who_leaves_can_still_lead_while_only_it_has_the_end_of_the_change() -> None:
+def test_departing_server_can_still_lead_while_only_it_has_the_final_entry() -> None:
     """Thesis 4.2.2. Nobody else gets the votes that the joint configuration demands: their logs are shorter."""
     cluster, _ = with_leader()
     cluster.add("d", empty=True)
@@ -961,7 +961,7 @@ def test_a_learner_that_leads_nothing_is_not_considered_for_its_own_promotion() 
 # --- founding (rule 77) -----------------------------------------------------------------------------------------------
 
 
-def test_rule_77_a_cluster_is_founded_once_on_an_empty_server() -> None:
+def test_rule_77_cluster_is_bootstrapped_once_on_an_empty_server() -> None:
     cluster = Cluster(())
     for name in "abc":
         cluster.add(name, empty=True)
@@ -975,7 +975,7 @@ def test_rule_77_a_cluster_is_founded_once_on_an_empty_server() -> None:
     assert cluster.step("b", events.Bootstrapped(configuration("abc"))).change is Refusal.HAS_LOG
 
 
-def test_rule_77_a_server_that_has_voted_founds_nothing() -> None:
+def test_rule_77_server_that_has_voted_does_not_bootstrap() -> None:
     cluster = Cluster(())
     cluster.add("a", empty=True)
     cluster.advance(1)
@@ -983,7 +983,7 @@ def test_rule_77_a_server_that_has_voted_founds_nothing() -> None:
     assert cluster.step("a", events.Bootstrapped(configuration("a"))).change is Refusal.HAS_LOG
 
 
-def test_all_founding_servers_write_the_same_entry_and_one_campaigns_at_once() -> None:
+def test_all_bootstrapping_servers_write_the_same_entry_and_one_campaigns_at_once() -> None:
     cluster = Cluster(())
     for name in "abc":
         cluster.add(name, empty=True)
@@ -995,7 +995,7 @@ def test_all_founding_servers_write_the_same_entry_and_one_campaigns_at_once() -
     assert [members(s) for s in cluster.servers.values()] == ["abc"] * 3
 
 
-def test_a_founding_server_may_have_heard_a_leader_before_it_has_the_first_entry() -> None:
+def test_bootstrapping_server_may_hear_a_leader_before_it_has_the_first_entry() -> None:
     cluster = Cluster(())
     cluster.add("a", empty=True)
     cluster.advance(1)
@@ -1003,7 +1003,7 @@ def test_a_founding_server_may_have_heard_a_leader_before_it_has_the_first_entry
     assert cluster.step("a", events.Bootstrapped(configuration("abc"), False)).change == Accepted(1, 1, 4)
 
 
-def test_rule_77_a_disk_that_has_forgotten_its_log_founds_nothing() -> None:
+def test_rule_77_disk_that_lost_its_log_does_not_bootstrap() -> None:
     cluster = Cluster(())
     cluster.add("a", empty=True)
     cluster["a"].replica.owe((3, 7))
@@ -1026,7 +1026,7 @@ def cluster_append_of(cluster: Cluster, leader: str, follower: str) -> AppendEnt
     )
 
 
-def test_rule_80_nothing_is_founded_while_a_snapshot_is_installed() -> None:
+def test_rule_80_no_bootstrap_while_a_snapshot_is_installed() -> None:
     cluster, _ = with_leader("abc")
     cluster.propose("a", "x")
     cluster.settle()

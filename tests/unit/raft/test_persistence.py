@@ -119,7 +119,7 @@ def test_rule_4_a_rejection_waits_as_well_and_a_heartbeat_answer_does_not() -> N
     assert len(cluster.sent(AppendResponse)) == 2
 
 
-def test_rule_5_a_commit_index_alone_is_no_write() -> None:
+def test_rule_5_commit_index_alone_causes_no_write() -> None:
     cluster = Cluster()
     cluster.receive(append(1, "b", "a", terms=[1]))
     cluster.persist("a")
@@ -249,7 +249,7 @@ def test_rule_99_a_leader_whose_disk_hangs_falls_silent_and_is_replaced() -> Non
     assert cluster["c"].replica.leader == "b"
 
 
-def test_rule_99_a_leader_whose_disk_hangs_steps_down_also_where_nobody_can_be_elected() -> None:
+def test_rule_99_leader_whose_disk_hangs_steps_down_even_without_a_successor() -> None:
     """Its clients then ask elsewhere, in place of waiting for a disk."""
     cluster, leader = with_leader()
     cluster.crash("c")
@@ -278,7 +278,7 @@ def test_rule_99_a_disk_that_works_again_in_time_costs_nothing() -> None:
 # --- restarts (rules 43, 61) ------------------------------------------------------------------------------------------
 
 
-def test_a_first_start_is_not_told_as_a_restart() -> None:
+def test_first_start_is_not_logged_as_a_restart() -> None:
     cluster, _ = with_leader()
     assert cluster["b"].facts[0] == "started"
     cluster.crash("b")
@@ -340,7 +340,7 @@ def test_rule_111_a_server_that_forgot_gives_no_vote() -> None:
     [("ab", "b", ""), ("abc", "b", "c"), ("abc", "bc", "")],
     ids=["one of two", "one of three while another is down", "two of three"],
 )
-def test_rule_111_who_has_all_that_was_promised_is_elected_by_those_who_forgot(
+def test_rule_111_server_with_all_acked_entries_is_elected_by_those_that_lost_them(
     voters: str, forgot: str, down: str
 ) -> None:
     """Nobody else could ever give it back. The power went, everywhere."""
@@ -391,14 +391,14 @@ def test_rule_111_its_acknowledgements_do_not_count_until_it_holds_what_it_once_
     assert (leader.progress("b").refilling, leader.replica.log.commit) == (False, 8)
 
 
-def test_rule_111_a_rejection_tells_of_it_too() -> None:
+def test_rule_111_rejection_also_reports_the_lost_entries() -> None:
     cluster = Cluster()
     forgetful(cluster)
     cluster.receive(append(1, "a", "b", (5, 1)))
     assert [(m.rejected, m.refilling) for m in cluster.sent(AppendResponse)] == [(5, True)]
 
 
-def test_rule_111_once_refilled_it_is_whole() -> None:
+def test_rule_111_server_is_whole_after_its_resync() -> None:
     cluster = Cluster()
     b = forgetful(cluster)
     cluster.heartbeat("a")
@@ -433,7 +433,7 @@ def test_rule_111_it_is_whole_with_an_entry_of_a_later_term() -> None:
 
 
 @pytest.mark.parametrize("forgot_before", [False, True])
-def test_rule_111_it_is_whole_with_such_an_entry_also_if_it_had_heard_of_that_term(forgot_before: bool) -> None:
+def test_rule_111_server_is_whole_with_such_an_entry_even_if_it_knew_that_term(forgot_before: bool) -> None:
     """Else two of three with all that there is would elect nobody until the log is as long as the lost one."""
     cluster = Cluster()
     ready(cluster, "b")
@@ -502,7 +502,7 @@ def owing_newer_entries() -> Cluster:
     return cluster
 
 
-def test_rule_111_who_has_all_that_is_committed_that_far_owes_nothing() -> None:
+def test_rule_111_server_with_all_committed_entries_needs_no_resync() -> None:
     """What it had was of a later term than all that it was given; yet b and c must be able to elect."""
     cluster = owing_newer_entries()
     refilled_by_older_terms(cluster)
@@ -512,7 +512,7 @@ def test_rule_111_who_has_all_that_is_committed_that_far_owes_nothing() -> None:
     assert Role.LEADER in (cluster.role("b"), cluster.role("c"))
 
 
-def test_rule_111_who_hears_by_a_heartbeat_that_it_has_all_that_is_committed_owes_nothing() -> None:
+def test_rule_111_heartbeat_that_confirms_all_committed_entries_ends_the_resync() -> None:
     cluster = owing_newer_entries()
     cluster.campaign("a")
     while cluster.role("a") is not Role.LEADER:
@@ -540,7 +540,7 @@ def test_rule_111_who_hears_by_a_heartbeat_that_it_has_all_that_is_committed_owe
     assert Role.LEADER in (cluster.role("b"), cluster.role("c"))
 
 
-def test_rule_36_111_what_an_earlier_life_acknowledged_commits_nothing() -> None:
+def test_rule_36_111_acks_of_an_earlier_boot_commit_nothing() -> None:
     """Its disk was put back: there are entries again that had been replaced."""
     cluster = older_terms()
     cluster.isolate("b")
@@ -574,7 +574,7 @@ def put_back(cluster: Cluster) -> Server:
     return cluster["b"]
 
 
-def test_rule_111_a_disk_that_was_put_back_is_told_by_the_leader_what_it_had_acknowledged() -> None:
+def test_rule_111_rolled_back_disk_learns_from_the_leader_what_it_had_acked() -> None:
     cluster = Cluster()
     b = put_back(cluster)
     for _ in range(2):  # by the first answer the leader sees that it was started again
@@ -663,11 +663,11 @@ def test_rule_111_the_next_leader_knows_what_an_absent_server_had_acknowledged()
     assert cluster["a"].progress("b").forgotten == 1
 
 
-def test_rule_111_an_absent_server_that_comes_back_as_it_was_owes_nothing() -> None:
+def test_rule_111_absent_server_that_returns_unchanged_needs_no_resync() -> None:
     assert "acknowledged entries are missing" not in back_to_another_leader(old=False)["b"].facts
 
 
-def test_rule_111_a_server_that_was_only_cut_off_still_owes_what_an_earlier_leader_knew() -> None:
+def test_rule_111_partitioned_server_still_must_recover_what_an_earlier_leader_knew() -> None:
     """b answers one heartbeat of the next leader. Then its disk is put back, before it has acknowledged anything to it."""
     cluster, _ = with_leader()
     before = copy.deepcopy(cluster["b"].disk)
@@ -691,7 +691,7 @@ def test_rule_111_a_server_that_was_only_cut_off_still_owes_what_an_earlier_lead
     assert "acknowledged entries are missing" in cluster["b"].facts
 
 
-def test_rule_111_who_only_starts_again_owes_nothing() -> None:
+def test_rule_111_plain_restart_needs_no_resync() -> None:
     cluster, _ = with_leader()
     cluster.propose("a", "x")
     cluster.settle()
@@ -704,7 +704,7 @@ def test_rule_111_who_only_starts_again_owes_nothing() -> None:
     assert not cluster["b"].replica.refilling
 
 
-def test_rule_111_an_old_answer_makes_nobody_forgetful_again() -> None:
+def test_rule_111_old_response_does_not_restart_a_resync() -> None:
     cluster = Cluster()
     forgetful(cluster)
     cluster.heartbeat("a")
@@ -716,7 +716,7 @@ def test_rule_111_an_old_answer_makes_nobody_forgetful_again() -> None:
     assert not leader.progress("b").refilling
 
 
-def test_rule_111_whoever_was_whole_again_does_not_forget_by_what_a_leader_replaces() -> None:
+def test_rule_111_resynced_server_stays_whole_when_a_leader_truncates_its_log() -> None:
     cluster = Cluster(tuple("abcde"))
     b = forgetful(cluster, promised=8)
     cluster.isolate("a", "b")
@@ -732,7 +732,7 @@ def test_rule_111_whoever_was_whole_again_does_not_forget_by_what_a_leader_repla
     assert (b.log(), b.replica.refilling) == ([1] * 6 + [2], False)
 
 
-def test_rule_111_a_snapshot_refills_too() -> None:
+def test_rule_111_snapshot_completes_a_resync() -> None:
     cluster = Cluster()
     b = forgetful(cluster)
     assert cluster.compact("a", 6) == 6
@@ -742,7 +742,7 @@ def test_rule_111_a_snapshot_refills_too() -> None:
     assert (b.replica.log.base_index, b.replica.refilling) == (6, False)
 
 
-def test_rule_111_a_state_that_is_ahead_of_the_log_that_forgot_is_refilled() -> None:
+def test_rule_111_state_ahead_of_a_log_that_lost_entries_is_resynced() -> None:
     """The state had applied 6 when the log lost 4-6: what storage reports then must lead out, not into a loop."""
     cluster, leader = with_leader()
     for text in "vwxyz":
@@ -756,7 +756,7 @@ def test_rule_111_a_state_that_is_ahead_of_the_log_that_forgot_is_refilled() -> 
     assert cluster["b"].entries() == leader.entries()
 
 
-def test_rule_111_what_the_state_has_applied_was_promised_too() -> None:
+def test_rule_111_applied_entries_count_as_acked() -> None:
     cluster, _ = with_leader()
     cluster.propose("a", "x", "y")
     cluster.settle()

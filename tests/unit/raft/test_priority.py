@@ -47,13 +47,13 @@ def test_a_follower_waits_for_those_of_higher_priority_but_not_for_the_leader() 
         assert (1 + steps) * T <= r.election_due - r.leader_contact < (2 + steps) * T
 
 
-def test_nobody_waits_for_more_than_two_timeouts() -> None:
+def test_no_server_waits_more_than_two_timeouts() -> None:
     cluster = Cluster()
     cluster.receive(Heartbeat(1, sid("x"), sid("b"), SESSION, 0, 1, rank=50))
     assert cluster["b"].replica.election_due < cluster.now + 4 * T
 
 
-def test_who_is_silent_or_no_voter_is_not_waited_for() -> None:
+def test_silent_and_non_voting_servers_are_not_waited_for() -> None:
     cluster = led_by("a", {"a": 9, "b": 5, "c": 3, "d": 7}, "abc", "d")
     assert ranks(cluster)["c"] == 1
     cluster.crash("b")
@@ -61,7 +61,7 @@ def test_who_is_silent_or_no_voter_is_not_waited_for() -> None:
     assert ranks(cluster)["c"] == 0
 
 
-def test_who_has_not_said_its_priority_yet_is_not_taken_for_the_least() -> None:
+def test_server_of_unknown_priority_is_not_taken_for_the_lowest() -> None:
     cluster = Cluster(priorities=dict.fromkeys("abc", 7))
     cluster.lead("a")
     cluster.cut.add((sid("c"), sid("a")))
@@ -69,7 +69,7 @@ def test_who_has_not_said_its_priority_yet_is_not_taken_for_the_least() -> None:
     assert set(ranks(cluster).values()) == {0}
 
 
-def test_who_is_not_heard_waits_for_the_preferred_all_the_same() -> None:
+def test_unheard_server_still_waits_for_the_preferred_one() -> None:
     cluster = led_by("a", {"a": 9, "b": 5, "c": 3})
     cluster.cut.add((sid("c"), sid("a")))
     cluster.run(2 * T)
@@ -106,13 +106,13 @@ def test_a_leader_hands_over_to_a_voter_of_higher_priority_after_a_while() -> No
     assert cluster.role("b") is Role.LEADER
 
 
-def test_nobody_is_handed_leadership_for_an_equal_or_lower_priority() -> None:
+def test_no_transfer_to_an_equal_or_lower_priority() -> None:
     cluster = led_by("a", {"a": 3, "b": 3, "c": 1})
     cluster.run(3 * HOLD)
     assert cluster.role("a") is Role.LEADER
 
 
-def test_the_while_begins_anew_when_it_was_silent() -> None:
+def test_hold_time_restarts_after_silence() -> None:
     cluster = led_by("a", {"a": 1, "b": 5})
     hold(cluster, HOLD - 1, b=5, c=0)
     hold(cluster, 2 * T, c=0)
@@ -122,7 +122,7 @@ def test_the_while_begins_anew_when_it_was_silent() -> None:
     assert "transfer" in cluster["a"].facts
 
 
-def test_whoever_lags_or_learns_is_not_handed_leadership() -> None:
+def test_no_transfer_to_a_lagging_server_or_learner() -> None:
     cluster = led_by("a", {"a": 1, "b": 5, "d": 9}, "abc", "d")
     cluster.propose("a", "x")
     cluster.drop(receiver="b")
@@ -158,7 +158,7 @@ def test_of_several_the_highest_priority_is_chosen_also_by_hand() -> None:
     assert by_hand.step("a", events.TransferRequested()).transfer == sid("c")
 
 
-def test_rule_90_priority_does_not_prefer_who_lacks_what_is_committed() -> None:
+def test_rule_90_priority_does_not_prefer_a_server_that_lacks_committed_entries() -> None:
     cluster = led_by("a", {"a": 9, "b": 3, "c": 5})
     cluster.propose("a", "x")
     cluster.network.clear()

@@ -220,13 +220,13 @@ def test_rule_62_a_follower_or_learner_asks_its_leader(asker: str) -> None:
     assert leader.reads == {}
 
 
-def test_rule_62_without_a_leader_the_asker_is_told_to_ask_again() -> None:
+def test_rule_62_read_without_a_leader_must_be_retried() -> None:
     cluster = Cluster()
     cluster.read("b", 1)
     assert cluster["b"].reads == {1: None}
 
 
-def test_rule_62_whoever_does_not_lead_says_so() -> None:
+def test_rule_62_non_leader_refuses_a_read_index_request() -> None:
     cluster, _ = with_leader()
     cluster.receive(ReadIndexRequest(1, sid("b"), sid("c"), 5))
     assert [(m.receiver, m.request, m.index) for m in cluster.sent(ReadIndexResponse)] == [("b", 5, None)]
@@ -258,7 +258,7 @@ def test_rule_57_questions_to_a_leader_that_is_gone_are_given_back() -> None:
     assert cluster["b"].reads == {1: None}
 
 
-def test_an_answer_that_nobody_waits_for_is_ignored() -> None:
+def test_unsolicited_read_index_response_is_ignored() -> None:
     cluster, _ = with_leader()
     cluster.receive(ReadIndexResponse(1, sid("a"), sid("b"), 5, 1))
     assert cluster["b"].reads == {}
@@ -277,7 +277,7 @@ def test_rule_59_the_lease_counts_from_when_the_round_was_sent() -> None:
     assert not leader.raft.lease_valid(sent + LEASE)
 
 
-def test_rule_59_the_lease_is_shorter_than_the_time_for_which_followers_are_deaf() -> None:
+def test_rule_59_lease_is_shorter_than_leader_stickiness() -> None:
     assert RaftSettings().lease_duration < 0.9 * RaftSettings().election_timeout
 
 

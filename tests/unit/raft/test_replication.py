@@ -46,7 +46,7 @@ def shapes(cluster: Cluster, receiver: str) -> list[tuple[Index, int]]:
 # --- the follower (rules 34 - 38) -------------------------------------------------------------------------------------
 
 
-def test_rule_34_a_delayed_append_does_not_cut_what_came_later() -> None:
+def test_rule_34_delayed_append_does_not_truncate_later_entries() -> None:
     cluster = Cluster()
     early = append(1, "b", "a", terms=[1, 1])
     cluster.receive(append(1, "b", "a", terms=[1, 1, 1, 1]))
@@ -389,7 +389,7 @@ def test_rule_43_an_acknowledgement_of_another_session_is_not_credited() -> None
     assert leader.replica.log.commit == 2
 
 
-def test_rule_43_each_leadership_draws_new_sessions() -> None:
+def test_rule_43_each_leadership_generates_new_sessions() -> None:
     cluster = Cluster()
     seen: set[tuple[Term, int]] = set()
     for name in "aba":
@@ -400,7 +400,7 @@ def test_rule_43_each_leadership_draws_new_sessions() -> None:
         seen |= sessions
 
 
-def test_an_answer_from_nobody_we_know_is_ignored() -> None:
+def test_response_from_an_unknown_server_is_ignored() -> None:
     cluster, leader = streaming()
     stranger = AppendResponse(leader.replica.term, sid("z"), sid("a"), 1, 1, 99)
     cluster.receive(stranger)
@@ -416,7 +416,7 @@ def test_a_follower_that_is_ahead_of_its_leader_is_a_contradiction() -> None:
         cluster.receive(accepted(cluster, "a", "b", 2))
 
 
-def test_who_is_only_told_of_a_commit_answers_if_the_logs_differ() -> None:
+def test_commit_notice_is_answered_if_the_logs_differ() -> None:
     cluster, _ = streaming()
     told = msgspec.structs.replace(append(1, "a", "b", (1, 1), commit=1), notice=True)
     cluster.receive(told)
@@ -444,7 +444,7 @@ def test_a_leader_asks_for_no_answer_when_only_the_commit_is_news() -> None:
     assert cluster["b"].to_apply == cluster["c"].to_apply == 2
 
 
-def test_the_next_append_tells_of_a_commit_if_it_comes_in_time() -> None:
+def test_next_append_carries_the_commit_index_if_it_comes_in_time() -> None:
     cluster = committed_with_delay(0.003)
     assert not cluster.sent(AppendEntries)
     cluster.advance(0.002)
@@ -454,7 +454,7 @@ def test_the_next_append_tells_of_a_commit_if_it_comes_in_time() -> None:
     assert len(cluster.sent(AppendEntries)) == 2, "nothing is left to tell"
 
 
-def test_without_an_append_followers_are_told_of_a_commit_when_the_delay_is_over() -> None:
+def test_followers_get_a_commit_notice_after_the_delay_without_an_append() -> None:
     cluster = committed_with_delay(0.003)
     due = cluster["a"].deadline
     assert due == pytest.approx(cluster.now + 0.003)
@@ -466,7 +466,7 @@ def test_without_an_append_followers_are_told_of_a_commit_when_the_delay_is_over
     assert [(m.notice, m.commit) for m in cluster.sent(AppendEntries)] == [(True, 2)] * 2
 
 
-def test_a_leader_whose_disk_hangs_tells_of_no_commit_and_is_not_woken_for_it() -> None:
+def test_leader_whose_disk_hangs_sends_no_commit_notice_and_sets_no_timer_for_it() -> None:
     cluster = committed_with_delay(0.003)
     cluster.advance(0.003)
     cluster.tick("a", stalled=True)
@@ -585,7 +585,7 @@ def test_a_proposal_is_taken_or_refused_as_a_whole_and_only_by_a_leader() -> Non
 # --- commitment (rules 44, 48 - 50) -----------------------------------------------------------------------------------
 
 
-def test_rule_48_an_old_terms_majority_is_no_commit_until_an_own_entry_has_one() -> None:
+def test_rule_48_majority_for_an_old_term_commits_only_with_an_entry_of_the_current_term() -> None:
     cluster = Cluster(logs={"a": [1, 2, 2]}, terms=dict.fromkeys("abc", 5))
     cluster.lead("a")
     cluster.persist("a")
@@ -624,7 +624,7 @@ def test_rule_50_a_leader_counts_its_own_disk_only_when_it_is_durable() -> None:
     assert leader.replica.log.commit == 2
 
 
-def test_rule_44_an_entry_of_a_deposed_leader_may_be_replaced_and_its_place_tells_so() -> None:
+def test_rule_44_replaced_entry_of_a_deposed_leader_is_detected_by_its_position() -> None:
     cluster, _ = streaming()
     cluster.isolate("a")
     answer = cluster.propose("a", "lost").proposal

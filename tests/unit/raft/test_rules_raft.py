@@ -27,7 +27,7 @@ def test_rule_34_103_no_order_of_a_leaders_appends_takes_entries_back(sent: list
 
 
 @pytest.mark.parametrize("restarted", [False, True])
-def test_rule_25_61_the_promise_holds_against_candidates_of_the_own_term_too(restarted: bool) -> None:
+def test_rule_25_61_lease_grant_also_holds_against_candidates_of_the_same_term(restarted: bool) -> None:
     """A stray answer taught it the candidate's term before the candidate asked, so no newer term is met any more: it must be
     deaf all the same, or somebody else leads while the old leader's lease lasts."""
     cluster = Cluster(terms=dict.fromkeys("abc", 1))
@@ -81,7 +81,7 @@ def test_rule_90_a_follower_that_lost_its_state_is_not_chosen_until_it_has_anoth
     assert leader.role is Role.FOLLOWER
 
 
-def test_a_target_without_a_state_is_told_when_it_has_one() -> None:
+def test_target_without_a_state_gets_timeout_now_once_it_has_one() -> None:
     cluster = Cluster()
     cluster.elect("a")
     cluster.step("b", events.StateLost())
@@ -95,7 +95,7 @@ def test_a_target_without_a_state_is_told_when_it_has_one() -> None:
     assert cluster.role("b") is Role.LEADER
 
 
-def test_a_leader_that_is_removed_names_nobody_without_a_state() -> None:
+def test_removed_leader_names_no_successor_without_a_state() -> None:
     cluster = Cluster(("a", "b"))
     leader = cluster.elect("a")
     cluster.step("b", events.StateLost())
@@ -109,7 +109,7 @@ def test_a_leader_that_is_removed_names_nobody_without_a_state() -> None:
     assert cluster.role("b") is Role.FOLLOWER
 
 
-def test_rule_71_somebody_with_a_state_stays() -> None:
+def test_rule_71_a_voter_with_a_state_must_remain() -> None:
     """A quorum whose members all lost their state commits, and elects nobody who could give them one."""
     cluster = Cluster(("a", "b"))
     cluster.elect("a")

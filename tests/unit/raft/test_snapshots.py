@@ -174,7 +174,7 @@ def test_rule_81_the_acknowledgement_says_what_is_persisted_and_goes_to_the_pres
     assert cluster["a"].replica.log.last == 5
 
 
-def test_an_installation_that_nobody_waits_for_is_not_acknowledged() -> None:
+def test_unsolicited_installation_is_not_acknowledged() -> None:
     cluster = Cluster()
     cluster.step("a", events.SnapshotInstalled(snapshot(5)))
     assert (cluster["a"].replica.log.last, cluster.network) == (5, [])
@@ -200,7 +200,7 @@ def test_a_write_that_was_under_way_does_not_vouch_for_the_log_after_the_snapsho
 # --- the leader (rules 81, 82) ----------------------------------------------------------------------------------------
 
 
-def test_rule_82_appends_pause_and_heartbeats_go_on_while_a_snapshot_is_sent() -> None:
+def test_rule_82_appends_pause_and_heartbeats_continue_during_a_snapshot() -> None:
     cluster, leader = needing()
     cluster.propose("a", "x")
     assert cluster.sent(AppendEntries, receiver="c") == []
@@ -215,7 +215,7 @@ def test_rule_82_appends_pause_and_heartbeats_go_on_while_a_snapshot_is_sent() -
     assert (leader.progress("c").state, leader.progress("c").next) == (ProgressState.SNAPSHOT, before)
 
 
-def test_rule_82_a_snapshot_is_only_sent_to_a_follower_that_shows_life() -> None:
+def test_rule_82_snapshot_is_sent_only_to_a_responsive_follower() -> None:
     cluster = Cluster()
     leader = lagging(cluster)
     cluster.settle()
@@ -247,7 +247,7 @@ def test_news_of_a_transfer_that_is_over_is_ignored() -> None:
     assert leader.progress("b").state is ProgressState.REPLICATE
 
 
-def test_rule_81_a_lost_acknowledgement_is_asked_for_behind_the_snapshot() -> None:
+def test_rule_81_lost_acknowledgement_is_probed_after_the_snapshot() -> None:
     cluster, leader = needing()
     session = leader.progress("c").session
     cluster.step("a", events.SnapshotSent(sid("c"), session, 10))
@@ -311,7 +311,7 @@ def test_rule_10_only_what_is_applied_and_durable_is_dropped() -> None:
     assert cluster.step("a", events.CompactionAsked(4)).compact == 0, "nothing more to drop"
 
 
-def test_rule_83_a_leader_tells_from_where_on_followers_that_answer_need_its_log() -> None:
+def test_rule_83_leader_reports_the_first_index_that_responsive_followers_need() -> None:
     cluster, leader = needing()
     cluster.propose("a", "x")
     assert streamed_behind(leader.replica, cluster.now) == [10, 1], "b lacks the last one, c what is compacted"

@@ -13,7 +13,7 @@ from tests.unit.raft.test_snapshots import snapshot
 T = 0.3
 
 
-def test_rule_28_without_a_state_nobody_campaigns() -> None:
+def test_rule_28_server_without_a_state_does_not_campaign() -> None:
     cluster = Cluster(terms={"a": 1})
     cluster.step("a", events.StateLost())
     cluster.receive(heartbeat(1, "b", "a"))
@@ -22,7 +22,7 @@ def test_rule_28_without_a_state_nobody_campaigns() -> None:
     assert (cluster["a"].role, cluster.pending(RequestVote)) == (Role.FOLLOWER, [])
 
 
-def test_rule_28_without_a_state_nobody_takes_office() -> None:
+def test_rule_28_server_without_a_state_does_not_become_leader() -> None:
     cluster = Cluster()
     cluster.stand("a")
     cluster.step("a", events.StateLost())
@@ -30,7 +30,7 @@ def test_rule_28_without_a_state_nobody_takes_office() -> None:
     assert cluster.role("a") is Role.FOLLOWER
 
 
-def test_a_leader_without_a_state_steps_down_if_nobody_takes_over() -> None:
+def test_leader_without_a_state_steps_down_if_no_server_takes_over() -> None:
     cluster = Cluster()
     leader = cluster.elect("a")
     cluster.heartbeat("a")
@@ -56,7 +56,7 @@ def test_with_a_state_of_the_leaders_it_may_lead_again() -> None:
     assert cluster.role("a") is Role.PRE_CANDIDATE
 
 
-def test_a_state_beyond_the_own_log_is_no_state_for_it() -> None:
+def test_state_beyond_the_own_log_does_not_count() -> None:
     cluster = Cluster(logs={"a": (1,)})
     cluster.step("a", events.StateLost())
     with pytest.raises(InvariantError, match="beyond the own log"):
@@ -72,7 +72,7 @@ def test_an_installed_snapshot_is_a_state_too() -> None:
     assert cluster.role("a") is Role.PRE_CANDIDATE
 
 
-def test_rule_28_if_nobody_else_can_it_leads_until_a_server_with_a_state_has_its_log() -> None:
+def test_rule_28_as_a_last_resort_it_leads_until_a_server_with_a_state_has_its_log() -> None:
     """a is gone, b has no state, and c, which has one, lags: neither could lead, for ever."""
     cluster = Cluster(logs={"a": (1, 1, 1), "b": (1, 1, 1), "c": (1,)}, terms=dict.fromkeys("abc", 1))
     cluster.step("b", events.StateLost())
@@ -85,7 +85,7 @@ def test_rule_28_if_nobody_else_can_it_leads_until_a_server_with_a_state_has_its
     assert cluster["c"].log()[:3] == [1, 1, 1]
 
 
-def test_if_nobody_has_a_state_it_resigns_and_waits_again() -> None:
+def test_it_resigns_and_waits_again_if_no_server_has_a_state() -> None:
     cluster = Cluster(logs=dict.fromkeys("abc", (1, 1, 1)), terms=dict.fromkeys("abc", 1))
     for name in "abc":
         cluster.step(name, events.StateLost())
@@ -94,7 +94,7 @@ def test_if_nobody_has_a_state_it_resigns_and_waits_again() -> None:
     assert 3 <= terms <= 20, "now and then one tries"
 
 
-def test_who_leads_without_a_state_makes_no_snapshot_of_it() -> None:
+def test_leader_without_a_state_makes_no_snapshot() -> None:
     cluster = Cluster()
     cluster.isolate("c")
     cluster.elect("b")

@@ -132,7 +132,7 @@ def test_it_falls_no_further_than_what_was_wanted_meanwhile() -> None:
     assert subject.election_timeout == pytest.approx(0.525)
 
 
-def test_a_new_leader_goes_on_from_what_it_was_told() -> None:
+def test_new_leader_continues_from_the_timeout_that_it_received() -> None:
     subject = timing()
     subject.heard_leader(1.5)
     subject.took_office()
@@ -161,7 +161,7 @@ def slow_network(cluster: Cluster, trip: float, rounds: int = 40) -> None:
     assert leader.role is Role.LEADER
 
 
-def test_the_leader_tells_its_followers_and_all_wait_as_long() -> None:
+def test_leader_sends_its_timeout_and_all_followers_use_it() -> None:
     cluster, leader = with_leader()
     slow_network(cluster, 0.15)
     assert leader.replica.election_timeout == pytest.approx(1.8)  # answers are seen at the next heartbeat
@@ -171,7 +171,7 @@ def test_the_leader_tells_its_followers_and_all_wait_as_long() -> None:
         assert r.leader_contact + 1.8 <= r.election_due < r.leader_contact + 3.6
 
 
-def test_rule_25_deafness_lasts_as_long_as_the_present_timeout_and_never_less_than_the_floor() -> None:
+def test_rule_25_stickiness_lasts_for_the_current_timeout_and_at_least_the_floor() -> None:
     cluster = Cluster()
     cluster.receive(Heartbeat(1, sid("x"), sid("b"), SESSION, 0, 1, election_timeout=1.2))
     for seconds, answered in ((0.5, False), (0.6, False), (0.2, True)):
@@ -187,7 +187,7 @@ def test_rule_25_deafness_lasts_as_long_as_the_present_timeout_and_never_less_th
     assert cluster.pending(sender="b") == []
 
 
-def test_rule_16_25_the_own_disk_makes_a_server_patient_but_not_deaf_for_longer() -> None:
+def test_rule_16_25_slow_local_disk_extends_the_timeout_but_not_stickiness() -> None:
     """Nobody else's timer knows of it: with a voter of three gone, the others could not elect anybody until it has ended."""
     cluster = Cluster()
     server = cluster["b"].replica
@@ -216,7 +216,7 @@ def test_rule_59_a_longer_timeout_makes_no_longer_lease() -> None:
 
 
 @pytest.mark.parametrize(("promise", "share"), [(0.15, 0.5), (0.0, 0.0), (9.0, 1.0)])
-def test_rule_59_a_lease_is_no_longer_than_what_those_who_answered_promise(promise: float, share: float) -> None:
+def test_rule_59_lease_is_bounded_by_the_grants_of_the_responding_followers(promise: float, share: float) -> None:
     """Settings differ while an operator changes them from one server to the next."""
     cluster, leader = with_leader()
     cluster.heartbeat("a")
@@ -224,7 +224,7 @@ def test_rule_59_a_lease_is_no_longer_than_what_those_who_answered_promise(promi
     assert leader.leading.lease_until == pytest.approx(cluster.now + LEASE * share)
 
 
-def test_rule_59_a_follower_promises_a_share_of_its_own_floor_and_no_more() -> None:
+def test_rule_59_follower_grants_a_share_of_its_own_floor_and_no_more() -> None:
     """What it was told is forgotten in a restart; after that it is deaf for its floor (rule 61). And a leader that can't be reached
     is waited for no longer than was promised."""
     cluster = Cluster()
@@ -259,7 +259,7 @@ def test_a_vote_that_comes_too_late_makes_a_candidate_patient_until_it_hears_a_l
     assert candidate.replica.election_timeout == FLOOR
 
 
-def test_a_vote_for_what_an_earlier_life_asked_teaches_nothing() -> None:
+def test_vote_for_a_request_of_an_earlier_boot_is_not_measured() -> None:
     cluster = Cluster()
     candidate = cluster.stand("b")
     term = candidate.replica.term

@@ -16,7 +16,7 @@ def transfer(cluster: Cluster, target: str | None = None, leader: str = "a") -> 
     return cluster.step(leader, events.TransferRequested(sid(target) if target else None))
 
 
-def test_rule_87_an_up_to_date_target_is_told_at_once() -> None:
+def test_rule_87_up_to_date_target_gets_timeout_now_at_once() -> None:
     cluster, leader = with_leader()
     assert transfer(cluster, "b").transfer == "b"
     assert cluster.sent(TimeoutNow) == [order(1, "a", "b")]
@@ -25,7 +25,7 @@ def test_rule_87_an_up_to_date_target_is_told_at_once() -> None:
     assert cluster["b"].replica.term == 2
 
 
-def test_rule_87_a_target_that_lags_is_told_when_it_has_everything_durably() -> None:
+def test_rule_87_lagging_target_gets_timeout_now_once_its_log_is_durable() -> None:
     cluster, leader = with_leader()
     cluster.propose("a", "x")
     transfer(cluster, "b")
@@ -101,7 +101,7 @@ def test_rule_90_without_a_target_the_follower_that_has_most_is_chosen() -> None
     assert transfer(cluster).transfer == "b"
 
 
-def test_rule_90_neither_a_silent_nor_a_refilling_follower_is_chosen() -> None:
+def test_rule_90_silent_and_resyncing_followers_are_not_chosen() -> None:
     cluster, leader = with_leader(tuple("abcde"), ("f",))
     cluster.propose("a", "x")
     cluster.persist("a")
@@ -114,7 +114,7 @@ def test_rule_90_neither_a_silent_nor_a_refilling_follower_is_chosen() -> None:
     assert leader.leading.transfer is not None
 
 
-def test_rule_87_111_a_refilling_target_is_not_told() -> None:
+def test_rule_87_111_resyncing_target_gets_no_timeout_now() -> None:
     cluster, leader = with_leader()
     leader.progress("b").refilling = True
     transfer(cluster, "b")
@@ -151,7 +151,7 @@ def test_rule_88_the_order_is_good_for_one_try() -> None:
     assert [(m.pre, m.transfer) for m in cluster.sent(RequestVote)] == [(False, False)] * 2
 
 
-def test_rule_88_the_order_is_forgotten_by_who_follows_again() -> None:
+def test_rule_88_timeout_now_is_forgotten_on_becoming_a_follower_again() -> None:
     cluster, _ = with_leader()
     cluster.receive(order(1, "a", "b"))
     cluster.receive(refusal(2, "a", "b"))
@@ -161,7 +161,7 @@ def test_rule_88_the_order_is_forgotten_by_who_follows_again() -> None:
     assert not any(m.transfer for m in cluster.sent(RequestVote) if m.term > 2)
 
 
-def test_rule_88_a_request_by_order_is_still_judged_by_the_log() -> None:
+def test_rule_88_forced_vote_request_is_still_checked_against_the_log() -> None:
     cluster, leader = with_leader()
     cluster.receive(request(2, "b", "a", (0, 0), transfer=True))
     cluster.persist("a")
@@ -208,7 +208,7 @@ def test_rule_89_a_target_that_is_gone_ends_it() -> None:
     assert cluster.sent(TimeoutNow) == []
 
 
-def test_a_change_of_membership_that_was_begun_goes_on_during_a_transfer() -> None:
+def test_membership_change_in_progress_continues_during_a_transfer() -> None:
     cluster, leader = with_leader(tuple("abcd"))
     cluster.step("a", events.ChangeRequested(events.RemoveServers((sid("d"),))))
     transfer(cluster, "b")

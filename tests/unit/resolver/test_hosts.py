@@ -34,7 +34,7 @@ class Names:
         return tuple(f"{number}:{port}" for number in found)
 
 
-def test_a_numeric_address_stands_for_itself() -> None:
+def test_numeric_address_resolves_to_itself() -> None:
     names = Names()
     for address in ("10.0.0.1:8310", "[fd00::1]:8310", "[fe80::1%eth0]:8310"):
         assert names.resolver.addresses(address) == (address,)
@@ -61,7 +61,7 @@ def test_no_call_waits_and_the_loop_is_woken() -> None:
     assert resolver.choose("s1:1") == "10.0.0.1:1"
 
 
-def test_nobody_is_woken_after_the_end() -> None:
+def test_no_callback_after_close() -> None:
     ended, woken = threading.Event(), threading.Event()
     works: list[Callable[[], None]] = []
     resolver = Resolver(woken.set, look_up=lambda address: (ended.set(), ("10.0.0.1:1",))[1], start=works.append)
@@ -83,7 +83,7 @@ def test_each_address_of_a_name_gets_its_turn() -> None:
     assert names.resolver.choose("all:1") == "10.0.0.1:1"
 
 
-def test_another_order_is_no_change() -> None:
+def test_reordered_addresses_are_not_a_change() -> None:
     names = Names(all=("10.0.0.1", "10.0.0.2"))
     names.resolver.addresses("all:1")
     assert names.resolver.changes == 1
@@ -94,7 +94,7 @@ def test_another_order_is_no_change() -> None:
     assert names.resolver.choose("all:1") == "10.0.0.1:1"
 
 
-def test_a_name_is_looked_up_again_when_nobody_was_reached_or_after_a_while() -> None:
+def test_name_is_resolved_again_when_unreachable_or_after_a_while() -> None:
     names = Names(s1=("10.0.0.1",))
     names.resolver.addresses("s1:1")
     names.known["s1"] = ("10.0.0.2",)
@@ -118,7 +118,7 @@ def test_a_name_is_looked_up_once_for_all_its_ports() -> None:
     assert names.asked == ["s1:1"]
 
 
-def test_look_ups_of_a_name_that_fails_for_long_become_rare() -> None:
+def test_lookups_of_a_failing_name_back_off() -> None:
     names = Names(s1=("10.0.0.1",))
     names.resolver.addresses("s1:1")
 
@@ -196,7 +196,7 @@ def test_without_a_thread_it_is_tried_again() -> None:
 @pytest.mark.parametrize(
     "address", ["", "s1", "s1:0", "s1:x", ":1", "a b:1", "10.0.0:1", "_srv", "s1:1@KEY", "fd00::1:1"]
 )
-def test_what_is_no_address_is_refused(address: str) -> None:
+def test_invalid_address_is_refused(address: str) -> None:
     with pytest.raises(ConfigError, match="must be an address and port"):
         look_up(address)
 

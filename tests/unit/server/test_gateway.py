@@ -155,7 +155,7 @@ def test_what_finds_no_path_is_counted(stage: Stage) -> None:
     assert (metrics["datacenters_joined"], metrics["datacenters_cut"], metrics["datacenter_refused"]) == (1, 1, 1)
 
 
-def test_a_line_that_still_connects_is_not_told_as_lost(stage: Stage) -> None:
+def test_connecting_link_is_not_reported_as_lost(stage: Stage) -> None:
     assert isinstance(stage.desk.answer(write(DC2)), Written)
     stage.tick()
     for told in (g.Line("dc2", False, 0, -1, "", ()), line(), line(up=False)):
@@ -164,7 +164,7 @@ def test_a_line_that_still_connects_is_not_told_as_lost(stage: Stage) -> None:
     assert stage.logged == ["datacenter reached", "datacenter lost"]
 
 
-def test_a_process_that_ends_is_started_again_after_a_growing_pause(stage: Stage) -> None:
+def test_exited_process_is_restarted_with_backoff(stage: Stage) -> None:
     child = stage.joined()
     number = stage.desk.ask(ASKED, budget_ms=60_000)
     child.pipe.close()
@@ -216,7 +216,7 @@ def forgotten(child: Child) -> int:
     return sum(isinstance(one, g.Forget) for one in child.heard())
 
 
-def test_reads_that_wait_elsewhere_leave_room_and_end_with_their_clients(
+def test_remote_blocking_reads_leave_capacity_and_end_with_their_clients(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(gateway, "MAX_WAITING", 64)
@@ -238,7 +238,7 @@ def test_reads_that_wait_elsewhere_leave_room_and_end_with_their_clients(
     assert waits(stage, 2, b"other") == ["busy"]
 
 
-def test_clients_without_a_token_leave_room_for_those_whose_token_was_accepted_there(
+def test_clients_without_a_token_leave_capacity_for_tokens_accepted_remotely(
     guarded: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(gateway, "MAX_WAITING", 64)
@@ -284,7 +284,7 @@ def test_the_gateway_reads_here_and_writes_only_what_is_meant_for_it(stage: Stag
     assert [type(answers[number]) for number in range(4)] == [ReadResult, Written, Error, Error]
 
 
-def test_for_failover_a_token_of_this_cluster_is_judged_here(guarded: Stage) -> None:
+def test_local_token_is_authorized_locally_for_failover(guarded: Stage) -> None:
     child = guarded.joined(token=ROOT)
     child.heard()
     asked = elsewhere("dc2", Read(ServiceHealth("web")), "web")
@@ -316,7 +316,7 @@ def test_the_process_ends_when_the_last_datacenter_is_left(stage: Stage) -> None
     assert len(stage.children) == 1
 
 
-def test_a_group_is_no_datacenter_and_its_id_is_learned(stage: Stage) -> None:
+def test_group_is_not_a_datacenter_and_its_id_is_learned(stage: Stage) -> None:
     assert isinstance(stage.desk.answer(write(AddGroup("metrics", "test", "s" * 64))), Written)
     stage.tick()
     (child,) = stage.children
@@ -363,13 +363,13 @@ def test_what_another_cluster_says_of_its_servers_is_checked_as_files_are(stage:
             assert expect(Error, stage.desk.answer(write(said))).code == "invalid"
 
 
-def test_the_token_of_another_cluster_is_no_other_spelling_of_one_that_is_there(stage: Stage) -> None:
+def test_token_of_another_cluster_is_not_confused_with_a_similar_one(stage: Stage) -> None:
     offer = Offer("ABCDEF01")
     for said in (InviteDatacenter(bytes(32), 1 << 62, offer), msgspec.structs.replace(DC2, offer=offer)):
         assert "capital letters" in expect(Error, stage.desk.answer(write(said))).text
 
 
-def test_what_a_datacenter_has_told_itself_outlives_what_its_lost_line_knew(stage: Stage) -> None:
+def test_addresses_announced_by_a_datacenter_outlive_those_of_its_lost_link(stage: Stage) -> None:
     child = stage.joined()
     child.say(g.Told((line(up=False),)))
     stage.tick()
@@ -380,7 +380,7 @@ def test_what_a_datacenter_has_told_itself_outlives_what_its_lost_line_knew(stag
     assert servers == moved
 
 
-def test_only_operators_are_told_why_a_datacenter_is_lost(guarded: Stage) -> None:
+def test_only_operators_see_why_a_datacenter_is_lost(guarded: Stage) -> None:
     guarded.joined(up=False, token=ROOT)
     for token, fault in ((ROOT, "cut"), (NOBODY, ""), ("", "")):
         found = expect(Datacenters, guarded.desk.answer(DatacentersRequest(), token=token))

@@ -45,7 +45,7 @@ class Room:
             self.notices.turn(self.world.now)
 
 
-def test_who_hears_no_leader_says_now_and_then_whom_it_can_not_reach(make_world: MakeWorld) -> None:
+def test_leaderless_server_periodically_logs_unreachable_servers(make_world: MakeWorld) -> None:
     room = Room(make_world(3))
     room.wait(70)
     assert room.said == [(5, "no leader, can't reach s2, s3"), (65, "no leader, can't reach s2, s3")]
@@ -54,7 +54,7 @@ def test_who_hears_no_leader_says_now_and_then_whom_it_can_not_reach(make_world:
     assert room.said[2:] == [(125, "no leader, can't reach s3")]
 
 
-def test_an_election_is_no_reason_to_say_anything(make_world: MakeWorld) -> None:
+def test_election_alone_logs_no_notice(make_world: MakeWorld) -> None:
     room = Room(make_world(3))
     for _ in range(10):
         room.wait(4)
@@ -95,7 +95,7 @@ def test_whenever_access_control_is_off_the_log_says_so(make_desk: MakeDesk) -> 
     assert all("everything is allowed" in said for _, said in room.said)
 
 
-def test_a_name_that_is_lost_is_told_once(make_world: MakeWorld) -> None:
+def test_unresolvable_name_is_logged_once(make_world: MakeWorld) -> None:
     room = Room(make_world(1))
     room.world.lead()
     for lost in (["s1: gone"], [], ["s1: gone"]):

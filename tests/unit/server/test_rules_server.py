@@ -41,7 +41,7 @@ def test_rule_64_reads_leave_the_log_alone(desk: Desk, consistency: str) -> None
     assert log.last == before
 
 
-def test_rule_101_a_loop_that_stood_still_shows_though_a_heartbeat_waited(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rule_101_stalled_loop_is_detected_although_a_heartbeat_was_queued(monkeypatch: pytest.MonkeyPatch) -> None:
     """It is taken in first, and puts the next deadline off."""
     loop, never = MagicMock(_observed=ServerMetrics(), _often_at=float("inf")), float("inf")
     loop._clients.awake = loop._snapshots.active = loop._small_writes.waiting = False
@@ -72,7 +72,7 @@ def test_rule_101_what_follows_a_slow_write_in_a_turn_happens_after_it(monkeypat
     loop._often.assert_called_once_with(105.0)
 
 
-def test_a_leader_whose_state_is_lost_tells_its_figures(tmp_path: Path) -> None:
+def test_leader_that_lost_its_state_reports_its_metrics(tmp_path: Path) -> None:
     """It samples them until another one leads, and the damaged file has been set aside."""
     loop = MagicMock(_started=0.0)
     loop._node.has_state, loop._files.path.return_value = False, tmp_path / "gone"

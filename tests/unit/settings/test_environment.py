@@ -87,7 +87,7 @@ def test_kinds_of_values(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Non
     assert settings.token_file == tmp_path / "agent.token"
 
 
-def test_quotes_of_an_env_file_are_no_part_of_the_value(tmp_path: Path) -> None:
+def test_quotes_in_an_env_file_are_not_part_of_the_value(tmp_path: Path) -> None:
     """Docker keeps them, and systemd does not."""
     (tmp_path / "name").write_text('"h1"')
     settings = agent(
@@ -135,7 +135,7 @@ def test_a_wrong_variable_is_named(changes: dict[str, str], sentence: str) -> No
     assert str(caught.value).startswith(sentence)
 
 
-def test_a_variable_in_a_table_takes_the_place_of_one_wrong_line_only(tmp_path: Path) -> None:
+def test_variable_in_a_table_overrides_only_one_invalid_line(tmp_path: Path) -> None:
     file = tmp_path / "server.toml"
     file.write_text(
         (CONFIGS / "server.toml").read_text().replace("[raft]", "[raft]\nheartbeat_ms = 1\nelection_ms = 400")
@@ -145,7 +145,7 @@ def test_a_variable_in_a_table_takes_the_place_of_one_wrong_line_only(tmp_path: 
     assert server(file, COORDD_RAFT_HEARTBEAT_MS="50").raft.election_ms == 400
 
 
-def test_unknown_variables_are_told_with_the_nearest_known_one() -> None:
+def test_unknown_variables_are_reported_with_the_nearest_known_one() -> None:
     environ = {
         "COORDD_RAFT_ADRESS": "s1:8310",
         "COORDD_AGENT_NODE": "h1",
@@ -168,7 +168,7 @@ def test_unknown_variables_are_told_with_the_nearest_known_one() -> None:
     assert unknown_variables(AgentSettings, AGENT, environ) == []
 
 
-def test_texts_of_other_kinds() -> None:
+def test_strings_of_other_types() -> None:
     @table
     class Row:
         name: str = setting("its name")

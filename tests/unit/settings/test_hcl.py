@@ -60,7 +60,7 @@ def test_all_that_consul_reads_is_read(text: str, document: object) -> None:
 @pytest.mark.parametrize(
     ("text", "place"), [("service {\n  name = \n}", "line 2"), ("}", "line 1"), ('a = "x', "line 1"), ("a {", "line 1")]
 )
-def test_what_is_no_hcl_is_named_with_its_place(text: str, place: str) -> None:
+def test_invalid_hcl_is_reported_with_its_position(text: str, place: str) -> None:
     with pytest.raises(ValueError, match=place):
         read_hcl(text)
 
@@ -78,7 +78,7 @@ def test_what_is_no_hcl_is_named_with_its_place(text: str, place: str) -> None:
         ("a {", "line 1, column 4: the text ends too early"),
     ],
 )
-def test_what_people_mistype_is_told_in_words(text: str, fault: str) -> None:
+def test_common_typos_are_explained(text: str, fault: str) -> None:
     with pytest.raises(ValueError, match=re.escape(fault)):
         read_hcl(text)
 

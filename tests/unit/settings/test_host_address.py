@@ -117,7 +117,7 @@ def test_it_waits_until_the_name_means_this_host_and_says_so_once() -> None:
     ]
 
 
-def test_a_name_that_only_this_host_can_use_is_told() -> None:
+def test_name_usable_only_on_this_host_is_reported() -> None:
     host = Host(("127.0.1.1:1",))
     assert host.address() == "127.0.1.1:1"
     assert host.address("localhost:1") == "127.0.1.1:1"

@@ -85,7 +85,7 @@ class Either:
     place: Inner | tuple[str, ...] | None = setting("a place", default=None, form=NAME)
 
 
-def test_a_list_of_texts_may_stand_in_the_place_of_a_table(tmp_path: Path) -> None:
+def test_list_of_strings_may_replace_a_table(tmp_path: Path) -> None:
     file = tmp_path / "a.toml"
     for text, value in {"": None, "place = ['a', 'b']": ("a", "b"), "[place]\nsize = 7": Inner(size=7)}.items():
         file.write_text(text)
@@ -98,7 +98,7 @@ def test_a_list_of_texts_may_stand_in_the_place_of_a_table(tmp_path: Path) -> No
             build(Either, {"place": wrong}, "a file")
 
 
-def test_a_home_folder_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_home_directory_is_expanded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", "/home/someone")
     assert build(Outer, {"word": "one", "place": "~/x"}, "s", Path("/etc")).place == Path("/home/someone/x")
 
@@ -229,7 +229,7 @@ def test_an_address_is_split() -> None:
         (Path | None, "/x", "/x"),
     ],
 )
-def test_text_becomes_a_value_or_stays_for_the_judge(kind: object, text: str, value: object) -> None:
+def test_string_is_converted_or_left_for_validation(kind: object, text: str, value: object) -> None:
     assert from_text(kind, text) == value
 
 
@@ -239,7 +239,7 @@ def test_every_setting_is_described() -> None:
     assert len(keys) == len(set(keys))
 
 
-def test_a_fault_in_a_file_says_its_line(tmp_path: Path) -> None:
+def test_error_in_a_file_names_its_line(tmp_path: Path) -> None:
     file = tmp_path / "a.toml"
     start = '# one\nword = "one"\ntext = """\n[inner]\nsize = 1\n"""\n'
     for end, told in (

@@ -19,7 +19,7 @@ def expressions() -> list[str]:
     return [target["expr"] for panel in board["panels"] for target in panel["targets"]]
 
 
-def test_every_figure_is_one_that_servers_or_agents_tell() -> None:
+def test_every_metric_is_exported_by_servers_or_agents() -> None:
     """Of `coordctl info`, with the ending that `consul/metrics.py` gives it."""
     source = "\n".join(path.read_text() for directory in SOURCES for path in (CONFIGS.parent / directory).rglob("*.py"))
     told = set(re.findall(r'"(\w+)"', source)) | set(ServerMetrics.__slots__) | {"up"}
@@ -43,7 +43,7 @@ def test_prometheus_can_read_them(tmp_path: Path) -> None:
 
 
 @pytest.mark.needs("promtool")
-def test_the_alerts_tell_of_what_has_happened_and_of_nothing_else() -> None:
+def test_alerts_fire_for_real_incidents_only() -> None:
     told = Path(__file__).with_name("alerts.yml")
     done = subprocess.run(["promtool", "test", "rules", str(told)], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr

@@ -133,7 +133,7 @@ def test_a_member_moves_to_one_place() -> None:
         build(ServerSettings, values, "server.toml")
 
 
-def test_names_stand_wherever_an_address_may() -> None:
+def test_host_names_are_accepted_wherever_addresses_are() -> None:
     values = example()
     for field, port in (("raft_address", 8310), ("client_address", 8311)):
         values[field] = f"0.0.0.0:{port}"

@@ -40,7 +40,9 @@ def test_which_commands_free_space(command: c.Command, frees: bool) -> None:
         KvChange(Choice()),
     ],
 )
-def test_who_may_write_nothing_fills_no_log_with_commands_about_nothing(world: World, command: c.Command) -> None:
+def test_token_without_write_permission_cannot_fill_the_log_with_empty_commands(
+    world: World, command: c.Command
+) -> None:
     assert not all(needed.granted(DENY_ALL) for needed in world.machine.required(command))
 
 

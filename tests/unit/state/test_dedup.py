@@ -46,7 +46,7 @@ def test_a_repeated_number_has_the_first_result(world: World, client: int) -> No
     assert world.run(KvPut("k", b"1"), client, 2) == Done(5, version=2)
 
 
-def test_a_client_may_draw_its_own_identity(world: World) -> None:
+def test_client_may_generate_its_own_id(world: World) -> None:
     drawn = 0x1234_5678_9ABC
     assert world.done(RegisterClient("drawn", drawn)).index == drawn
     assert world.run(KvPut("k", b"1"), drawn, 1) == Done(2, version=1)
@@ -166,7 +166,7 @@ def test_a_failure_is_short(world: World) -> None:
     assert len(world.failed(KvPut("k", b"", acquire="s" * 100_000))) < 400
 
 
-def test_the_leader_sees_who_is_registered_and_how_many_may_be() -> None:
+def test_leader_sees_the_registered_clients_and_their_limit() -> None:
     world = World(limits=Limits(clients=2))
     client = world.done(RegisterClient()).index
     assert client in world.machine.clients

@@ -132,13 +132,13 @@ def test_a_server_knows_what_runs_beside_it(main: World, group: World) -> None:
     assert group.machine.is_together_with("main")
 
 
-def test_whoever_follows_the_groups_learns_where_their_servers_are(main: World) -> None:
+def test_group_list_watcher_learns_the_server_addresses(main: World) -> None:
     before = main.ask(ListGroups()).index
     main.done(RenewDatacenter("metrics", "id-of-metrics", (ServerElsewhere("10.0.0.9:8321", "9" * 40),)))
     assert main.ask(ListGroups()).index > before
 
 
-def test_the_id_of_a_group_is_learned_and_changes_if_it_is_founded_anew(main: World, group: World) -> None:
+def test_group_id_is_learned_and_changes_after_a_rebootstrap(main: World, group: World) -> None:
     assert [(one.cluster_id, one.servers) for one in known(main).groups] == [("id-of-metrics", (GROUPS_SERVER,))]
     main.done(RenewDatacenter("metrics", "another id", (GROUPS_SERVER,)))
     assert [one.cluster_id for one in known(main).groups] == ["another id"]
@@ -165,7 +165,7 @@ def test_what_makes_no_sense_is_refused(main: World, command: c.Command, expecte
     assert code(main, command) == expected
 
 
-def test_nobody_joins_under_the_name_of_a_group(main: World) -> None:
+def test_no_datacenter_joins_under_the_name_of_a_group(main: World) -> None:
     main.done(c.RaiseFeatureLevel(main.term, 9))
     said = JoinDatacenter("metrics", "id-of-metrics", (GROUPS_SERVER,), "main")
     assert "runs on the servers" in main.failed(said, "conflict")
@@ -236,7 +236,7 @@ def test_the_secret_of_a_group_moves_keys_and_does_nothing_else(main: World) -> 
     assert main.machine.authorizer(SECRET) is None
 
 
-def test_programs_are_told_what_they_need_to_find_their_keys(main: World) -> None:
+def test_clients_get_the_shard_map(main: World) -> None:
     main.done(MoveKeys(P, "metrics"))
     for authorizer, leader in ((ALLOW_ALL, "s2"), (Authorizer(), "")):
         found = main.ask(ListGroups(), authorizer).value
@@ -279,7 +279,7 @@ def test_a_group_stays_until_it_knows_that_its_keys_have_left(main: World, group
     assert "on their way" in main.failed(RemoveGroup("metrics"), "conflict")
 
 
-def test_nobody_uses_the_keys_while_the_last_ones_are_copied(main: World, group: World) -> None:
+def test_keys_are_unavailable_while_the_last_ones_are_copied(main: World, group: World) -> None:
     main.done(c.KvPut(f"{P}a", b"1"))
     group.done(FollowKeys(P, "main", deletions=True))
     pull(group, main, P)
@@ -297,7 +297,7 @@ def test_nobody_uses_the_keys_while_the_last_ones_are_copied(main: World, group:
     group.done(c.KvPut(f"{P}a", b"3"))
 
 
-def test_whoever_copies_the_keys_learns_that_they_have_moved(main: World, group: World) -> None:
+def test_mirror_of_the_keys_learns_that_they_moved(main: World, group: World) -> None:
     """So the deletion of the old keys is no change that a third cluster would copy."""
     main.done(c.KvPut(f"{P}a", b"1"))
     main.done(JoinDatacenter("dc2", "id-of-dc2", (GROUPS_SERVER,), "main"))
@@ -308,7 +308,7 @@ def test_whoever_copies_the_keys_learns_that_they_have_moved(main: World, group:
         group.ask(ReadCopy("app/", CopiedTo()))
 
 
-def test_only_who_got_the_keys_has_them_deleted_here(main: World, group: World) -> None:
+def test_only_the_new_owner_can_have_the_keys_deleted_here(main: World, group: World) -> None:
     main.done(c.KvPut(f"{P}a", b"1"))
     main.refused(YieldKeys(P, "metrics", 1, "id-of-metrics", "x:0"))  # nothing was handed over
     main.done(MoveKeys(P, "metrics"))
@@ -336,7 +336,7 @@ def test_a_write_under_a_fence_is_refused_without_doubt_about_the_lock(main: Wor
         assert code(main, command) == "invalid"
 
 
-def test_whoever_waits_for_a_key_asks_anew_while_keys_may_move(main: World) -> None:
+def test_blocking_read_is_repeated_while_keys_may_move(main: World) -> None:
     assert main.machine.index_of(KvGet("app/a"), ALLOW_ALL) is not None
     main.done(MoveKeys(P, "metrics"))
     assert main.machine.index_of(KvGet("app/a"), ALLOW_ALL) is None
@@ -362,7 +362,7 @@ def test_a_group_gives_back_only_what_it_has(group: World, main: World) -> None:
     assert code(main, MoveKeys("app/", "metrics")) == "conflict"
 
 
-def test_a_copy_is_not_in_charge_because_somebody_says_so(main: World, group: World) -> None:
+def test_mirror_does_not_become_the_owner_on_an_unproved_claim(main: World, group: World) -> None:
     """What it lacked would be deleted where the keys were handed over."""
     main.done(c.KvPut(f"{P}a", b"1"))
     group.done(FollowKeys(P, "main", deletions=True))
@@ -374,7 +374,7 @@ def test_a_copy_is_not_in_charge_because_somebody_says_so(main: World, group: Wo
     assert sorted(pairs(group, P)) == [f"{P}a", f"{P}b"]
 
 
-def test_the_first_cluster_can_not_claim_all_keys_of_a_group(main: World, group: World) -> None:
+def test_root_cluster_cannot_claim_all_keys_of_a_group(main: World, group: World) -> None:
     main.done(c.KvPut(f"{P}a", b"1"))
     move(main, group, "main", "metrics")
     group.refused(YieldKeys("", "main", 0, "id-of-main", "x:0"))
@@ -396,7 +396,7 @@ def test_a_datacenter_and_a_group_are_not_both_in_charge(main: World) -> None:
     assert code(main, YieldKeys(P, "dc2", 1, "id-of-dc2", "x:0")) == "moved"
 
 
-def test_a_move_ends_after_the_new_home_was_founded_anew(main: World, group: World) -> None:
+def test_move_finishes_after_the_new_owner_was_rebootstrapped(main: World, group: World) -> None:
     main.done(c.KvPut(f"{P}a", b"1"))
     group.done(FollowKeys(P, "main", deletions=True))
     main.done(MoveKeys(P, "metrics"))
@@ -412,7 +412,7 @@ def test_a_move_ends_after_the_new_home_was_founded_anew(main: World, group: Wor
     assert told(main, group) == c.Done(group.index, version=2)
 
 
-def test_a_group_that_is_lost_for_good_keeps_no_keys_locked(main: World) -> None:
+def test_permanently_lost_group_keeps_no_keys_locked(main: World) -> None:
     main.done(AclStart("boss", b"\1" * 32))
     main.done(c.KvPut(f"{P}a", b"1"))
     main.done(MoveKeys(P, "metrics"))

@@ -65,7 +65,7 @@ def test_what_may_be_left_out_is_left_out_also_within_a_transaction() -> None:
         assert levels.level_of(without_dispensable(command, 3)) == 2
 
 
-def test_a_later_field_stands_behind_the_others() -> None:
+def test_extension_field_comes_after_the_others() -> None:
     class Wrong(msgspec.Struct):
         a: Annotated[int, since(2)] = 0
         b: int = 0

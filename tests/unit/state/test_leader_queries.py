@@ -43,7 +43,7 @@ def test_the_end_of_a_session_without_a_node_is_its_owners(world: World) -> None
     assert [(one.resource, one.name) for one in on_node] == [("session", "n1")]
 
 
-def test_who_may_switch_the_history_on(world: World) -> None:
+def test_permission_to_enable_the_history(world: World) -> None:
     first, later = (world.machine.required(SetHistory(first_use=one)) for one in (True, False))
     assert [one.resource for one in later] == ["operator"]
     assert first != later
@@ -67,7 +67,7 @@ def test_a_node_gets_no_more_than_one_command_can_remove() -> None:
     assert not world.machine.outgrows_removal(session), "a cluster with few rows has no such node"
 
 
-def test_the_first_cluster_of_a_password_is_kept(world: World) -> None:
+def test_original_cluster_of_a_password_is_kept(world: World) -> None:
     salts = world.machine._rows.password_salts
     for cluster in ("c1", "c2"):
         keep_password_salt(salts, cluster)

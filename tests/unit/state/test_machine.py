@@ -125,7 +125,7 @@ def test_a_failing_batch_is_rolled_back_as_a_whole(tmp_path: Path, monkeypatch: 
     world.close()
 
 
-def test_a_command_that_meets_a_fault_of_the_program_is_undone_alone(
+def test_command_that_hits_an_internal_error_is_rolled_back_alone(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Else every server that has it in its log would end, again after each start."""
@@ -153,7 +153,7 @@ def test_a_command_that_meets_a_fault_of_the_program_is_undone_alone(
     assert again.result == applied[1].result, "the client that numbered it is told the same again"
 
 
-def test_what_others_do_beside_a_fault_does_not_depend_on_the_batches(
+def test_commands_next_to_an_internal_error_do_not_depend_on_batching(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Whoever asks for a lock finds out that its delay is over, also if he is refused."""
@@ -189,7 +189,7 @@ def test_what_others_do_beside_a_fault_does_not_depend_on_the_batches(
 # --- the file -----------------------------------------------------------------------------------------------------------
 
 
-def test_a_reopened_file_goes_on_where_it_stopped(tmp_path: Path) -> None:
+def test_reopened_file_resumes_where_it_stopped(tmp_path: Path) -> None:
     """Beside a twin that is never closed; both get the same log."""
     path = str(tmp_path / "state.db")
     filled(path).close()
@@ -258,7 +258,7 @@ def test_a_file_is_read_once_unless_it_must_be_changed(
     machine.close()
 
 
-def test_where_there_is_no_state_nothing_is_made_by_looking(tmp_path: Path) -> None:
+def test_inspecting_a_missing_state_creates_nothing(tmp_path: Path) -> None:
     examine(str(tmp_path / "state.db"))
     assert Machine.open_as_it_is(str(tmp_path / "state.db")) is None
     assert not list(tmp_path.iterdir())
@@ -369,7 +369,7 @@ def test_a_file_that_can_not_be_used(tmp_path: Path, damage: Callable[[Path], No
     assert checksums(tmp_path) == before
 
 
-def test_somebody_elses_database_is_left_alone(tmp_path: Path) -> None:
+def test_foreign_database_is_left_alone(tmp_path: Path) -> None:
     path = tmp_path / "state.db"
     _change(path, "CREATE TABLE theirs (x)")
     before = checksums(tmp_path)
@@ -382,7 +382,7 @@ def checksums(directory: Path) -> dict[str, str]:
     return {path.name: sha256(path.read_bytes()).hexdigest() for path in directory.iterdir()}
 
 
-def test_a_folder_that_does_not_exist(tmp_path: Path) -> None:
+def test_missing_directory(tmp_path: Path) -> None:
     with pytest.raises(StorageError, match="nowhere"):
         Machine.open(str(tmp_path / "nowhere" / "state.db"))
 
@@ -393,7 +393,9 @@ def test_where_there_is_no_write_ahead_log_nothing_is_kept() -> None:
         Machine.open("", examined=True)
 
 
-def test_a_file_that_somebody_else_holds_is_not_called_damaged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_file_locked_by_another_process_is_not_reported_as_damaged(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(connections, "_BUSY_SECONDS", 0.0)
     path = tmp_path / "state.db"
     world = filled(str(path))
@@ -474,7 +476,7 @@ def test_rows_are_kept_in_memory_up_to_a_number(world: World, monkeypatch: pytes
     assert len(world.machine._rows.kv._cache) == 3
 
 
-def test_a_full_cache_makes_room_for_many_rows_at_once(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_cache_evicts_many_rows_at_once(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     """To find the oldest one takes as long as many were dropped before it: a write into a large state cost twice as much."""
     monkeypatch.setattr(tables, "CACHED_ROWS", 160)
     for number in range(161):

@@ -133,7 +133,7 @@ def test_a_page_is_bounded_in_rows_and_bytes_and_never_empty(full: World) -> Non
     assert value.next
 
 
-def test_pages_tell_nothing_of_what_is_hidden(world: World) -> None:
+def test_pages_reveal_nothing_hidden(world: World) -> None:
     """Neither by their marks nor by their sizes."""
     rules = '{"key_prefix": {"a/": "read", "a/secret/": "deny"}, "key": {"a/secret/open": "read", "m": "read"}}'
     authorizer = Authorizer([parse_rules(rules)])
@@ -164,7 +164,7 @@ def test_only_the_index_of_a_list(full: World, query: Query) -> None:
     assert full.ask(bare, SOME).value == full.ask(query, SOME).value
 
 
-def test_a_restricted_token_is_told_of_its_own_changes_alone(full: World) -> None:
+def test_restricted_token_sees_only_its_own_changes(full: World) -> None:
     seen = full.ask(KvList("", only_index=True), SOME).value
     for command, changes in (
         (KvPut("b/new", b""), False),

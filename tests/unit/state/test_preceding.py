@@ -10,7 +10,7 @@ def before(world: World, command: Command) -> list[Command]:
     return world.machine.preceding(command, world.term)
 
 
-def test_keys_go_in_portions_from_level_4_on() -> None:
+def test_keys_are_deleted_in_batches_from_level_4() -> None:
     world = World(limits=Limits(portion=5))
     for key in range(12):
         world.done(KvPut(f"k/{key}", b""))

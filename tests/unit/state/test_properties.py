@@ -124,7 +124,7 @@ def applied_in(log: Sequence[tuple[int, bytes]], sizes: Sequence[int]) -> tuple[
     steps=st.lists(st.tuples(st.one_of(*MODELLED, *OTHERS), HEADERS), max_size=40),
     sizes=st.lists(st.integers(1, 12), min_size=1, max_size=5),
 )
-def test_how_the_log_is_cut_does_not_matter(steps: list[Any], sizes: list[int]) -> None:
+def test_batching_of_the_log_does_not_matter(steps: list[Any], sizes: list[int]) -> None:
     log = make_log(steps)
     one, one_by_one = applied_in(log, [1])
     other, in_batches = applied_in(log, sizes)

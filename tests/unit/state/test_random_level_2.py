@@ -330,7 +330,7 @@ def hidden(chance: random.Random) -> c.Command:
     return chance.choice(choices)
 
 
-def test_an_answer_tells_nothing_of_what_its_token_may_not_see() -> None:
+def test_answer_reveals_nothing_that_its_token_may_not_see() -> None:
     """Neither by its rows, nor by its index unless that is marked as none for the token."""
     chance = seeded()
     seen = Limits(events=1_000)

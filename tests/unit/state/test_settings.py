@@ -9,7 +9,7 @@ def test_numbers_that_no_setting_can_have_change_nothing(world: World) -> None:
     assert "from 0 to 2147483647" in world.failed(SetAutopilot(Autopilot(max_trailing_logs=1 << 31)))
 
 
-def test_admission_stays_as_it_is_for_who_does_not_know_it(world: World) -> None:
+def test_auto_join_setting_survives_a_client_that_does_not_know_it(world: World) -> None:
     def admit() -> bool:
         return world.get(AutopilotInfo, GetAutopilot()).admit
 

@@ -112,7 +112,7 @@ def test_a_kill_loses_nothing(crashed: Path) -> None:
 
 @pytest.mark.parametrize("damage", [os.truncate, scribble])
 @pytest.mark.parametrize("share", [0.1, 0.5, 0.9])
-def test_a_wal_cut_short_is_amnesia_and_evidence_is_kept(
+def test_truncated_wal_is_amnesia_and_evidence_is_kept(
     crashed: Path, share: float, damage: Callable[[Path, int], None]
 ) -> None:
     """So is one with a byte that has changed."""
@@ -135,7 +135,7 @@ def test_evidence_is_bounded(crashed: Path) -> None:
     assert len(list(crashed.glob("*.damaged-*"))) == 3
 
 
-def test_scribbles_behind_the_promise_are_harmless(crashed: Path) -> None:
+def test_garbage_after_the_acked_index_is_harmless(crashed: Path) -> None:
     wal = crashed / "raft.db-wal"
     end = read_frames(wal).end
     with wal.open("ab") as file:
@@ -155,7 +155,7 @@ def test_a_wal_whose_header_is_wrong_is_refused(crashed: Path) -> None:
     refused(crashed, "raft.db-wal is damaged")
 
 
-def test_a_wrong_wal_header_without_loss_is_no_obstacle(stopped: Path) -> None:
+def test_wrong_wal_header_without_loss_is_accepted(stopped: Path) -> None:
     (stopped / "raft.db-wal").write_bytes(b"not a WAL" * 100)
     store = LogStore.open(stopped, NAME)
     assert store.recover().promised == store.last == COUNT
@@ -167,7 +167,7 @@ def test_a_deleted_wal_is_amnesia(crashed: Path) -> None:
     assert last == 0
 
 
-def test_the_wal_reader_agrees_with_sqlite_at_every_cut(crashed: Path, tmp_path: Path) -> None:
+def test_wal_reader_agrees_with_sqlite_at_every_truncation_point(crashed: Path, tmp_path: Path) -> None:
     wal = (crashed / "raft.db-wal").read_bytes()
     rng = random.Random(7)
     for number in range(25):
@@ -185,7 +185,7 @@ def test_the_wal_reader_agrees_with_sqlite_at_every_cut(crashed: Path, tmp_path:
 # --- Refilling what was forgotten -------------------------------------------------------------------------------------
 
 
-def test_the_promise_outlives_restarts_until_it_is_kept(crashed: Path) -> None:
+def test_acked_index_outlives_restarts_until_it_is_recovered(crashed: Path) -> None:
     wal = crashed / "raft.db-wal"
     os.truncate(wal, wal.stat().st_size // 2)
     last, store = forgotten(crashed)
@@ -200,7 +200,7 @@ def test_the_promise_outlives_restarts_until_it_is_kept(crashed: Path) -> None:
     assert (store.recover().promised, store.last) == (COUNT + 1, COUNT + 1)
 
 
-def test_the_promise_ends_with_an_entry_of_a_later_term(crashed: Path) -> None:
+def test_acked_index_is_cleared_by_an_entry_of_a_later_term(crashed: Path) -> None:
     """Its leader was elected without this server: see `Replica.owes`."""
     (crashed / "raft.db-wal").unlink()
     _, store = forgotten(crashed)
@@ -211,7 +211,7 @@ def test_the_promise_ends_with_an_entry_of_a_later_term(crashed: Path) -> None:
     assert (store.recover().promised, store.last) == (2, 2)
 
 
-def test_a_kill_between_refilling_and_saying_so_is_no_new_amnesia(crashed: Path) -> None:
+def test_kill_between_resync_and_recording_it_is_not_new_amnesia(crashed: Path) -> None:
     (crashed / "raft.db-wal").unlink()
     _, store = forgotten(crashed)
 
@@ -221,7 +221,7 @@ def test_a_kill_between_refilling_and_saying_so_is_no_new_amnesia(crashed: Path)
     assert (store.recover().promised, store.last) == (COUNT, COUNT + 2)
 
 
-def test_an_installed_base_keeps_the_promise_only_if_it_reaches_it(crashed: Path) -> None:
+def test_installed_snapshot_completes_the_resync_only_if_it_reaches_the_acked_index(crashed: Path) -> None:
     (crashed / "raft.db-wal").unlink()
     _, store = forgotten(crashed)
     store.install(Base(COUNT - 1, 1, 77))
@@ -434,7 +434,7 @@ def test_both_databases_gone_is_refused_as_long_as_there_is_an_identity(stopped:
     refused(stopped, "raft.db is missing")
 
 
-def test_a_refused_folder_keeps_no_lock_file_that_was_not_there(stopped: Path) -> None:
+def test_refused_data_dir_keeps_no_new_lock_file(stopped: Path) -> None:
     (stopped / "lock").unlink()
     (stopped / "raft.db").write_bytes(b"")
     refused(stopped, "raft.db is empty")

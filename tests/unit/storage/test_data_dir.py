@@ -37,13 +37,13 @@ except StorageError as error:
 """
 
 
-def test_a_new_folder_is_closed_to_others(tmp_path: Path) -> None:
+def test_new_data_dir_is_private(tmp_path: Path) -> None:
     filled(tmp_path / "deep" / "data", 1)
     assert (tmp_path / "deep" / "data").stat().st_mode & 0o777 == 0o700
     assert {path.stat().st_mode & 0o777 for path in (tmp_path / "deep" / "data").iterdir()} == {0o600}
 
 
-def test_a_folder_is_closed_to_others_unless_it_has_other_things_in_it(tmp_path: Path) -> None:
+def test_data_dir_is_made_private_unless_it_has_other_files(tmp_path: Path) -> None:
     directory = tmp_path / "data"
     directory.mkdir(mode=0o755)
     filled(directory, 1).close()
@@ -85,9 +85,7 @@ def test_starts_are_counted_even_if_the_identity_file_is_an_old_one(
     assert store.identity.boot == 5
 
 
-def test_a_folder_that_was_put_back_to_what_it_was_gets_no_number_twice(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_rolled_back_data_dir_reuses_no_number(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     clock = itertools.count(1_800_000_000.0)
     monkeypatch.setattr(time, "time", lambda: next(clock))
     LogStore.open(tmp_path / "before", NAME).close()
@@ -99,7 +97,7 @@ def test_a_folder_that_was_put_back_to_what_it_was_gets_no_number_twice(
     assert len(boots) == 3
 
 
-def test_the_folder_of_another_server_or_cluster_is_refused(tmp_path: Path) -> None:
+def test_data_dir_of_another_server_or_cluster_is_refused(tmp_path: Path) -> None:
     directory = tmp_path / "data"
     store = LogStore.open(directory, NAME)
     store.join("cluster-a")
@@ -117,7 +115,7 @@ def test_the_folder_of_another_server_or_cluster_is_refused(tmp_path: Path) -> N
     assert json.loads((directory / "identity.json").read_text())["name"] == NAME
 
 
-def test_a_start_cut_short_is_begun_again(tmp_path: Path) -> None:
+def test_interrupted_start_is_repeated(tmp_path: Path) -> None:
     """The files of a first start appear in an order that lets every beginning of it be completed."""
     directory = tmp_path / "data"
     LogStore.open(directory, NAME).close()
@@ -132,7 +130,7 @@ def test_a_start_cut_short_is_begun_again(tmp_path: Path) -> None:
     assert LogStore.open(directory, NAME).recover().tail.last == 0
 
 
-def test_a_folder_in_use_by_another_process_is_refused(tmp_path: Path) -> None:
+def test_data_dir_in_use_by_another_process_is_refused(tmp_path: Path) -> None:
     directory = tmp_path / "data"
     process = subprocess.Popen(
         [sys.executable, "-c", HOLD, str(directory)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
@@ -149,7 +147,7 @@ def test_a_folder_in_use_by_another_process_is_refused(tmp_path: Path) -> None:
     assert store.identity.boot > 1
 
 
-def test_a_folder_in_use_by_this_process_is_refused(tmp_path: Path) -> None:
+def test_data_dir_in_use_by_this_process_is_refused(tmp_path: Path) -> None:
     store = filled(tmp_path / "data", 1)
     with pytest.raises(InUseError):
         LogStore.open(tmp_path / "data", NAME)
@@ -157,7 +155,7 @@ def test_a_folder_in_use_by_this_process_is_refused(tmp_path: Path) -> None:
     LogStore.open(tmp_path / "data", NAME).close()
 
 
-def test_a_path_that_is_no_folder_is_refused(tmp_path: Path) -> None:
+def test_path_that_is_not_a_directory_is_refused(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     for path in (tmp_path / "file", tmp_path / "file" / "below"):
         with pytest.raises(StorageError, match=str(tmp_path)):
@@ -165,7 +163,7 @@ def test_a_path_that_is_no_folder_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.needs("root")
-def test_a_user_without_permission_is_told_so(tmp_path: Path) -> None:
+def test_missing_permission_is_reported(tmp_path: Path) -> None:
     directory = tmp_path / "data"
     filled(directory, 1).close()
     for path in (tmp_path, *list(tmp_path.parents)[:3]):

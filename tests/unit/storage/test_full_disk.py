@@ -83,7 +83,7 @@ def test_a_full_disk_is_survived_and_restarted_on(small: Path) -> None:
 
 
 @pytest.mark.needs("mounts")
-def test_a_log_that_has_filled_its_disk_gives_the_space_back_when_it_is_cut(tmp_path: Path) -> None:
+def test_log_that_filled_its_disk_frees_the_space_when_compacted(tmp_path: Path) -> None:
     """Others on the disk need it: the state, and the reserve."""
     with small_disk(tmp_path / "small", 16) as small:
         reserve = Reserve(small, 2 << 20)
@@ -119,7 +119,7 @@ def test_a_log_is_not_used_before_its_identity_has_found_space(tmp_path: Path, m
     assert reopen(store, directory).identity.boot > store.identity.boot > 1
 
 
-def test_evidence_without_room_takes_up_none(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_evidence_takes_no_space_when_there_is_none(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     store = filled(tmp_path / "data", 10, size=3000)
     directory = copy_of(tmp_path / "data")
     store.close()
@@ -139,7 +139,7 @@ def test_evidence_without_room_takes_up_none(tmp_path: Path, monkeypatch: pytest
 
 
 @pytest.mark.needs("mounts")
-def test_no_space_for_a_new_folder_is_said_so(small: Path) -> None:
+def test_no_space_for_a_new_data_dir_is_reported(small: Path) -> None:
     fill(small)
     with pytest.raises(DiskFullError, match="no space left"):
         LogStore.open(small / "data", NAME)
@@ -161,7 +161,7 @@ def test_a_start_on_a_full_disk_is_made_in_the_reserves_space(tmp_path: Path) ->
 
 
 @pytest.mark.needs("mounts")
-def test_a_cut_takes_no_space_from_others(tmp_path: Path) -> None:
+def test_compaction_takes_no_space_from_others(tmp_path: Path) -> None:
     """On a disk with 5 MiB left, of a log that has 24 MiB a third is cut."""
     with small_disk(tmp_path / "small", 32) as small:
         reserve = Reserve(small, 4 << 20)
@@ -184,9 +184,7 @@ def test_a_cut_takes_no_space_from_others(tmp_path: Path) -> None:
         store.close()
 
 
-def test_a_write_ahead_log_gives_its_space_back_where_a_copy_has_no_room(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_wal_frees_its_space_where_a_copy_does_not_fit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = tmp_path / "some.db"
     monkeypatch.setattr(vacuum, "is_due", lambda connection, folder: False)
     with closing(sqlite3.connect(path)) as connection:
@@ -225,7 +223,7 @@ def test_the_end_of_a_database_is_dropped_within_its_log(tmp_path: Path, first: 
 
 
 @pytest.mark.needs("mounts")
-def test_a_checkpoint_without_room_takes_none(tmp_path: Path) -> None:
+def test_checkpoint_without_space_takes_none(tmp_path: Path) -> None:
     """An attempt would take all that is left, and the next start would find nothing."""
     with small_disk(tmp_path / "small", 16) as small:
         store = filled(small / "data", 1000, size=3000)
@@ -238,7 +236,7 @@ def test_a_checkpoint_without_room_takes_none(tmp_path: Path) -> None:
         store.close()
 
 
-def test_a_file_system_that_does_not_tell_its_size_is_not_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_file_system_without_a_reported_size_is_not_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     class Unknown:
         f_blocks = f_bfree = f_bavail = 0
         f_frsize = 4096
@@ -249,7 +247,7 @@ def test_a_file_system_that_does_not_tell_its_size_is_not_full(tmp_path: Path, m
     store.close()
 
 
-def test_a_start_without_room_says_how_much_it_needs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_start_without_space_reports_how_much_it_needs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     store = filled(tmp_path / "data", 1000, size=3000)
     directory = copy_of(tmp_path / "data")
     store.close()

@@ -143,7 +143,7 @@ def test_a_clean_stop_leaves_everything_in_raft_db(tmp_path: Path) -> None:
     assert LogStore.open(tmp_path / "data", NAME).recover().hard_state.commit == 6
 
 
-def test_a_full_journal_begins_anew(tmp_path: Path) -> None:
+def test_full_journal_wraps_around(tmp_path: Path) -> None:
     log = journaled(tmp_path / "data")
     for index in range(1, 2 * COPY_BYTES // BLOCK + 10):
         log.write([append(index, index, [f"e{index}"])])
@@ -186,9 +186,7 @@ def test_a_disk_with_little_left_has_no_journal(tmp_path: Path, monkeypatch: pyt
 
 
 @pytest.mark.parametrize("name", ["high_water", JOURNAL, "raft.db", "raft.db-wal"])
-def test_who_looks_at_the_log_misses_nothing_that_moves(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
-) -> None:
+def test_log_reader_misses_no_entry_that_moves(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
     """Into raft.db, after that file was copied."""
     log = journaled(tmp_path / "data", 8, stored=3)
     copy = shutil.copyfile
@@ -419,7 +417,7 @@ def test_a_journal_that_is_gone_is_refused(killed: Path) -> None:
     whole(killed)
 
 
-def test_versions_that_know_no_journal_refuse_the_folder(killed: Path) -> None:
+def test_versions_without_a_journal_refuse_the_data_dir(killed: Path) -> None:
     """They look for these letters in both slots."""
     content = (killed / MARK).read_bytes()
     assert b"coordHW2" not in content
@@ -432,7 +430,7 @@ def test_a_log_given_up_keeps_the_word_of_its_journal(killed: Path) -> None:
     forgot(killed, last=0)
 
 
-def test_what_a_client_wrote_is_no_record(tmp_path: Path) -> None:
+def test_client_data_is_not_mistaken_for_a_record(tmp_path: Path) -> None:
     """A value may hold the bytes of an earlier journal's records: the number of this one was drawn."""
     log = journaled(tmp_path / "data", 3)
     record = (tmp_path / "data" / JOURNAL).read_bytes()[: 3 * BLOCK]

@@ -34,7 +34,7 @@ def test_what_was_written_is_there_after_reopening(folder: Path) -> None:
     assert recovered.promised == 5
 
 
-def test_entries_at_and_behind_the_first_are_replaced(folder: Path) -> None:
+def test_entries_from_the_first_written_index_are_replaced(folder: Path) -> None:
     store = filled(folder, 5)
     store.write([append(6, 3, ["x"], term=2)])
     assert contents(store) == [*map(entry, ["e1", "e2", "x"])]
@@ -102,7 +102,7 @@ def test_compaction_drops_the_beginning_and_keeps_its_end_known(folder: Path) ->
     assert recovered.tail.first == 1501
 
 
-def test_a_compaction_cut_short_is_finished_later(folder: Path) -> None:
+def test_interrupted_compaction_is_finished_later(folder: Path) -> None:
     store = filled(folder, 2000, per_write=500)
     store.set_base(Base(1900))
     again = reopen(store, folder)
@@ -212,7 +212,7 @@ def test_the_wal_stays_near_its_limit(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("failing", ["fdatasync", "pwrite"])
-def test_a_disk_error_at_the_mark_is_fatal_and_nothing_is_promised(
+def test_disk_error_at_the_mark_is_fatal_and_nothing_is_acked(
     folder: Path, monkeypatch: pytest.MonkeyPatch, failing: str
 ) -> None:
     store = filled(folder, 3)

@@ -97,9 +97,7 @@ def test_without_one_nothing_is_held_back(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_file_system_that_can_not_reserve_keeps_nobody_from_working(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_file_system_that_cannot_reserve_space_still_works(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "posix_fallocate", Mock(side_effect=OSError(95, "not supported")))
     reserve = Reserve(tmp_path, MIB)
     reserve.renew(1.0)

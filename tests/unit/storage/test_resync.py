@@ -30,7 +30,7 @@ def damaged(tmp_path: Path) -> Path:
     return directory
 
 
-def test_it_begins_anew_and_keeps_its_word(damaged: Path) -> None:
+def test_resync_empties_the_log_and_keeps_the_acked_index(damaged: Path) -> None:
     before = fingerprint(damaged)
     with pytest.raises(DamagedError, match="--refill"):
         LogStore.open(damaged, NAME)
@@ -63,7 +63,7 @@ def test_the_only_server_of_a_cluster_keeps_its_log(tmp_path: Path, lost: str, t
     assert fingerprint(tmp_path / "data") == before
 
 
-def test_its_word_is_kept_by_an_entry_of_a_later_term_also_if_it_had_heard_of_that_term_before(damaged: Path) -> None:
+def test_entry_of_a_later_term_completes_the_resync_even_if_that_term_was_known(damaged: Path) -> None:
     forget_log(damaged, NAME)
     store = LogStore.open(damaged, NAME)
     store.write([append(1, 1, ["e1"], term=3)])
@@ -119,13 +119,13 @@ def test_a_mark_with_one_slot_that_was_never_used_is_certain(damaged: Path) -> N
     assert forget_log(damaged, NAME) == 4
 
 
-def test_a_folder_in_use_is_refused(tmp_path: Path) -> None:
+def test_data_dir_in_use_is_refused(tmp_path: Path) -> None:
     store = filled(tmp_path / "data", 1)
     with pytest.raises(InUseError):
         forget_log(tmp_path / "data", NAME)
     store.close()
 
 
-def test_an_unused_folder_is_refused(tmp_path: Path) -> None:
+def test_unused_data_dir_is_refused(tmp_path: Path) -> None:
     with pytest.raises(StorageError, match="never used"):
         forget_log(tmp_path / "data", NAME)

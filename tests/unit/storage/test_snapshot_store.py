@@ -74,7 +74,7 @@ def test_a_build_ends_when_the_source_grows_too_much(
     assert list(tmp_path.glob("snapshot-*")) == []
 
 
-def test_a_large_wal_from_before_is_no_reason_to_end_a_build(
+def test_large_earlier_wal_does_not_abort_a_build(
     store: SnapshotStore, live: tuple[str, sqlite3.Connection], often: None
 ) -> None:
     """Emptied by a checkpoint it stays as large until somebody writes: an idle leader could make no snapshot."""
@@ -191,7 +191,7 @@ def test_a_snapshot_arrives_whole_under_a_new_name(
     assert send(store, built, other) != name
 
 
-def test_a_transfer_goes_on_after_a_restart(
+def test_transfer_resumes_after_a_restart(
     store: SnapshotStore, live: tuple[str, sqlite3.Connection], tmp_path: Path
 ) -> None:
     built = store.build(live[0])
@@ -222,7 +222,7 @@ def test_a_part_longer_than_the_snapshot_is_begun_again(store: SnapshotStore) ->
     assert list(store.directory.iterdir()) == []
 
 
-def test_only_what_is_missing_of_a_snapshot_needs_room(store: SnapshotStore, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_the_missing_part_of_a_snapshot_needs_space(store: SnapshotStore, monkeypatch: pytest.MonkeyPatch) -> None:
     store.path("incoming-aa.part").write_bytes(bytes(60))
     monkeypatch.setattr(store, "room", lambda: 40)
     store.receive(meta(SnapshotFile("x", 100, "aa"))).close()
@@ -250,7 +250,7 @@ def test_only_one_snapshot_arrives_at_a_time(store: SnapshotStore) -> None:
     assert [path.name for path in store.directory.iterdir()] == ["incoming-bb.part"]
 
 
-def test_files_that_nobody_names_are_removed(store: SnapshotStore) -> None:
+def test_unreferenced_files_are_removed(store: SnapshotStore) -> None:
     kept, old = store.new_name(9), store.new_name(8)
     others = [
         "raft.db",
@@ -271,7 +271,7 @@ def test_files_that_nobody_names_are_removed(store: SnapshotStore) -> None:
 
 
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs a device that is always full")
-def test_a_full_disk_is_told_apart(store: SnapshotStore) -> None:
+def test_full_disk_is_distinguished(store: SnapshotStore) -> None:
     store.path("incoming-aa.part").symlink_to("/dev/full")
     incoming = store.receive(meta(SnapshotFile("x", 10, "aa")))
     with pytest.raises(DiskFullError):
@@ -365,7 +365,7 @@ def test_a_paced_work_ends_with_the_server(tmp_path: Path, live: tuple[str, sqli
     assert list(tmp_path.glob("snapshot-*")) == [whole]
 
 
-def test_a_copy_needs_room_for_what_a_state_holds_not_for_what_its_file_once_held(
+def test_copy_needs_space_for_the_live_data_not_for_the_file_size(
     store: SnapshotStore, live: tuple[str, sqlite3.Connection], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     name, connection = live
@@ -376,7 +376,7 @@ def test_a_copy_needs_room_for_what_a_state_holds_not_for_what_its_file_once_hel
     store.build(name)
 
 
-def test_a_copy_needs_room_for_what_is_still_in_the_wal(
+def test_copy_needs_space_for_what_is_still_in_the_wal(
     store: SnapshotStore, live: tuple[str, sqlite3.Connection], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(SnapshotStore, "room", lambda store: 500_000)

@@ -33,7 +33,7 @@ def test_only_a_small_log_is_copied_in_memory(
     assert told[-1] == "PRAGMA temp_store = MEMORY"
 
 
-def test_a_file_for_the_copy_needs_room_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_file_for_the_copy_needs_space_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     connection = sqlite3.connect(tmp_path / "db", isolation_level=None)
     connection.execute("CREATE TABLE t (x)")
     connection.execute("INSERT INTO t VALUES (randomblob(1000000))")
@@ -50,7 +50,7 @@ def test_a_file_for_the_copy_needs_room_too(tmp_path: Path, monkeypatch: pytest.
     connection.close()
 
 
-def test_a_file_gives_space_back_in_portions_and_an_older_one_does_so_from_its_next_copy_on(tmp_path: Path) -> None:
+def test_file_frees_space_in_chunks_and_an_older_one_does_so_from_its_next_copy(tmp_path: Path) -> None:
     connection = sqlite3.connect(tmp_path / "db", isolation_level=None)
     connection.execute("PRAGMA journal_mode = WAL")
     connection.execute("CREATE TABLE t AS SELECT randomblob(2000000) AS b")

@@ -256,9 +256,7 @@ def test_a_bug_ends_the_thread_loudly(driver: Driver) -> None:
     assert isinstance(seen[0].error, InvariantError)
 
 
-def test_what_waited_for_a_processor_does_not_make_the_disk_slow(
-    driver: Driver, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_cpu_wait_does_not_count_as_disk_latency(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
     """The loop leaves writes to the thread while the disk is slow, which costs a busy host more."""
     writer = driver.writer
     clock = SimpleNamespace(monotonic=time.monotonic, perf_counter=None)
@@ -295,7 +293,7 @@ def idle(driver: Driver) -> None:
     wait_for(is_free)
 
 
-def test_they_are_durable_at_once_and_wake_nobody(driver: Driver) -> None:
+def test_small_writes_are_durable_at_once_without_a_wakeup(driver: Driver) -> None:
     idle(driver)
     before = driver.writer.fdatasyncs
     assert driver.writer.write_at_once([append(4, 4, ["e4"]), append(5, 5, ["e5"])])
@@ -322,7 +320,7 @@ def test_the_thread_does_the_upkeep_that_they_make_due(driver: Driver) -> None:
     driver.until(lambda seen: any(isinstance(done, LogCompacted) for done in seen))
 
 
-def test_on_a_full_disk_the_thread_goes_on_with_them(driver: Driver) -> None:
+def test_writer_thread_takes_over_small_writes_on_a_full_disk(driver: Driver) -> None:
     idle(driver)
     limit = driver.store._connection
     pages = limit.execute("PRAGMA page_count").fetchone()[0]

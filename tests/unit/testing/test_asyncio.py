@@ -69,7 +69,7 @@ async def test_the_recipes_in_one_loop(coordd_server: Cluster) -> None:
 
 
 @pytest.mark.asyncio
-async def test_who_is_cancelled_has_not_arrived_at_a_barrier(coordd_server: Cluster) -> None:
+async def test_cancelled_party_has_not_arrived_at_a_barrier(coordd_server: Cluster) -> None:
     async with AsyncClient(coordd_server.addresses, timeout=60) as client, asyncio.timeout(60):
         arriving = asyncio.create_task(AsyncBarrier(client, "start", 2, party="a").arrive())
         while await client.kv_get("start") is None:  # noqa: ASYNC110 - it happens on the server

@@ -82,7 +82,7 @@ def test_a_small_range_of_ports_is_enough() -> None:
         client.kv_put("a", "1")
 
 
-def test_a_leader_is_killed_paused_and_cut_off() -> None:
+def test_leader_is_killed_paused_and_partitioned() -> None:
     with Cluster(servers=3) as cluster, cluster.client(timeout=60) as client:
         for hurt in ("kill", "pause", "cut"):
             leader = cluster.leader()
@@ -101,7 +101,7 @@ def answers(client: Client, server: Server) -> bool:
     return False
 
 
-def test_one_that_is_cut_off_is_heard_again_when_mended() -> None:
+def test_partitioned_server_is_reachable_after_healing() -> None:
     with Cluster() as cluster, cluster.client(timeout=60) as client:
         client.kv_put("a", "1")
         cluster.servers[0].partition()

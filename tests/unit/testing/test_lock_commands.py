@@ -41,7 +41,7 @@ def run(coordd_server: Cluster) -> Run:
     return begin
 
 
-def test_who_shares_a_lock_can_have_it_alone_and_share_it_again(client: Client) -> None:
+def test_shared_holder_can_upgrade_and_downgrade(client: Client) -> None:
     first, second = client.lock("data", shared=True, ttl=TTL), client.lock("data", shared=True, ttl=TTL)
     first.acquire()
     second.acquire()
@@ -131,7 +131,7 @@ def test_a_session_has_each_lock_once(client: Client) -> None:
             client.kv_put("k", "v", fence=held.fence)
 
 
-def test_places_that_are_shared_with_consul_have_no_fence(client: Client) -> None:
+def test_semaphore_shared_with_consul_has_no_fencing_token(client: Client) -> None:
     with client.lock("pool", limit=2, ttl=TTL) as lock:
         with pytest.raises(InvalidError, match="fenced"):
             _ = lock.fence
@@ -160,7 +160,7 @@ def test_a_fence_that_is_refused_in_a_transaction_is_a_loss_at_once(client: Clie
     held.release()
 
 
-def test_a_wait_that_would_close_a_circle_is_refused(client: Client, run: Run) -> None:
+def test_wait_that_would_deadlock_is_refused(client: Client, run: Run) -> None:
     with client.lock("x", ttl=TTL) as x, client.lock("y", ttl=TTL) as y, ThreadPoolExecutor() as threads:
         crossing = threads.submit(client.lock("x", same_session_as=y, wait=300).acquire)
         wait_for("one waiting", lambda: run("lock", "graph")[1].count("process") == 2, 60)
@@ -177,7 +177,7 @@ def test_a_wait_that_would_close_a_circle_is_refused(client: Client, run: Run) -
         closing.result()
 
 
-def test_an_operator_takes_a_lock_from_its_holder_who_is_told_why(client: Client, run: Run) -> None:
+def test_forced_release_reports_its_reason_to_the_holder(client: Client, run: Run) -> None:
     held = client.lock("job", ttl=TTL, purpose="report")
     held.acquire()
     fence = held.fence
@@ -210,7 +210,7 @@ def test_a_command_that_waits_says_for_whom(client: Client, coordd_server: Clust
     assert waiting.communicate()[0] == "mine\n"
 
 
-def test_who_has_places_shared_with_consul_is_not_denied(client: Client, run: Run) -> None:
+def test_holder_of_a_semaphore_shared_with_consul_is_not_denied(client: Client, run: Run) -> None:
     """The servers know them as keys, and no holders."""
     where = "`coordctl kv get pool/.lock` shows the sessions that have a place"
     with client.lock("pool", ttl=TTL):
@@ -282,7 +282,7 @@ def lease(client: Client) -> str:
     return session
 
 
-def test_a_leader_among_etcds_clients_is_not_nobody(client: Client, lease: str, run: Run) -> None:
+def test_leader_among_etcd_clients_is_shown(client: Client, lease: str, run: Run) -> None:
     assert client.kv_put("main/5", "h1", acquire=lease).ok
     status, output = run("elect", "main")
     assert (status, "etcdctl elect --listen main" in output) == (3, True)
@@ -290,7 +290,7 @@ def test_a_leader_among_etcds_clients_is_not_nobody(client: Client, lease: str, 
     assert (status, " etcd " in output) == (0, True)
 
 
-def test_places_that_are_shared_with_consul_exclude_etcds_clients(client: Client, lease: str) -> None:
+def test_semaphore_shared_with_consul_excludes_etcd_clients(client: Client, lease: str) -> None:
     """These wait for older keys alone, and have the lock when there are none."""
     with client.lock("pool", limit=3, ttl=TTL) as first:
         assert client.kv_put("pool/5", "", acquire=lease).ok

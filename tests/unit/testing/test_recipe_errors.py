@@ -42,7 +42,7 @@ def fail_once(
 
 
 @pytest.mark.parametrize("error", [TimedOutError("late"), OutcomeUnknownError("lost")])
-def test_shards_that_were_taken_before_an_error_are_told(
+def test_shards_taken_before_an_error_are_reported(
     client: Client, monkeypatch: pytest.MonkeyPatch, error: Exception
 ) -> None:
     fail_once(monkeypatch, Lock, "acquire", error, lambda lock: lock.name == "index/2")
@@ -60,7 +60,7 @@ def test_a_job_that_could_not_be_read_is_given_to_the_next(client: Client, monke
         assert job.value == b"to Ann"
 
 
-def test_who_could_not_take_part_in_a_rate_has_no_part_of_it(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_member_that_could_not_join_a_rate_limit_has_no_share(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     fail_once(monkeypatch, Members, "_holders", TimedOutError("late"))
     with pytest.raises(TimedOutError), RateLimit(client, "api", 20, ttl=TTL):
         pass
@@ -86,7 +86,7 @@ def test_the_longest_name_of_a_queue(client: Client) -> None:
         WorkQueue(client, "q" * 99)
 
 
-def test_a_wait_in_vain_says_what_was_missing(client: Client, coordd_server: Cluster) -> None:
+def test_timed_out_wait_says_what_was_missing(client: Client, coordd_server: Cluster) -> None:
     queue = WorkQueue(client, "mails", ttl=TTL)
     with client.lock("nightly", ttl=TTL):
         with pytest.raises(LockTakenError):
@@ -103,11 +103,11 @@ def test_a_wait_in_vain_says_what_was_missing(client: Client, coordd_server: Clu
     assert all(issubclass(kind, TimedOutError) for kind in (LockTakenError, NoJobError, NoAnswerError))
 
 
-def test_a_deadline_of_the_servers_is_no_lock_and_no_job() -> None:
+def test_server_deadline_is_not_taken_for_a_lock_or_a_job() -> None:
     assert type(request_error(TimedOutError.code, "late")) is NoAnswerError
 
 
-def test_who_takes_part_with_another_number_is_refused(client: Client) -> None:
+def test_member_with_another_count_is_refused(client: Client) -> None:
     """And what has the same name and another purpose is no member."""
     with RateLimit(client, "index", 20, ttl=TTL) as limit, Shards(client, "index", 4, ttl=TTL) as shards:
         with pytest.raises(ConflictError, match="20 per second"), RateLimit(client, "index", 21, ttl=TTL):

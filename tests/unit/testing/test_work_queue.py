@@ -34,7 +34,7 @@ def test_a_queue_sees_its_own_jobs_alone(client: Client) -> None:
     assert client.kv_keys("jobs/") == tuple(sorted(others))
 
 
-def test_a_job_that_fails_is_tried_again_after_a_pause(client: Client) -> None:
+def test_failed_job_is_retried_after_a_backoff(client: Client) -> None:
     queue = WorkQueue(client, "mails", ttl=TTL, backoff=300)
     queue.put("to Ann")
     assert fail(queue) == 0
@@ -48,7 +48,7 @@ def test_a_job_that_fails_is_tried_again_after_a_pause(client: Client) -> None:
     assert len(client.kv_keys("mails/")) == 1
 
 
-def test_a_job_that_never_works_is_put_aside(client: Client) -> None:
+def test_job_that_always_fails_is_dead_lettered(client: Client) -> None:
     queue = WorkQueue(client, "mails", ttl=TTL, tries=3, backoff=AT_ONCE)
     queue.put("to nobody")
     assert [fail(queue) for _ in range(3)] == [0, 1, 2]
@@ -71,13 +71,13 @@ def test_a_job_whose_worker_is_stopped_is_free_at_once(client: Client) -> None:
         assert job.failures == 0
 
 
-def test_jobs_of_a_queue_with_the_longest_name_are_tried_for_ever(client: Client) -> None:
+def test_jobs_of_a_queue_with_the_longest_name_are_retried_forever(client: Client) -> None:
     queue = WorkQueue(client, "q" * 98, ttl=TTL, tries=1, backoff=AT_ONCE)
     queue.put("x")
     assert [fail(queue) for _ in range(2)] == [0, 1]
 
 
-def test_a_pause_beyond_the_longest_is_that_of_a_wrong_clock() -> None:
+def test_backoff_beyond_the_maximum_is_blamed_on_a_wrong_clock() -> None:
     minute = 60 * 10**9
     first, tomorrow = f"q/{5 * minute:020}-r0000001", f"q/{1000 * minute:020}-r0000002"
     put_by_a_fast_clock = f"q/{6 * minute:020}-00000003"

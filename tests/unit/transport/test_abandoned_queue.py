@@ -39,6 +39,6 @@ print("alive")
 """
 
 
-def test_a_client_that_fills_the_queue_and_goes_ends_nobody() -> None:
+def test_client_that_fills_the_queue_and_leaves_disconnects_no_other() -> None:
     done = subprocess.run([sys.executable, "-c", ACTOR], capture_output=True, text=True, timeout=200, check=False)
     assert (done.stdout, done.returncode) == ("alive\n", 0), done.stderr[-2000:]

@@ -114,9 +114,7 @@ def test_a_client_that_does_not_read_is_reported(inside: tuple[Context, Gate], o
     clients.close()
 
 
-def test_large_answers_that_nobody_reads_are_bounded_by_their_bytes(
-    inside: tuple[Context, Gate], outside: Context
-) -> None:
+def test_unread_large_answers_are_bounded_in_bytes(inside: tuple[Context, Gate], outside: Context) -> None:
     """Small ones still find room, and large ones do when those before have been read."""
     clients = ClientSocket.on_network(inside[0], PAIR, "127.0.0.1:0", inside[1])
     reader = open_socket(outside, zmq.DEALER, queue=1)  # or ZeroMQ reads for whoever does not
@@ -166,7 +164,7 @@ def test_a_client_that_is_busy_for_some_seconds_loses_no_answer(inside: tuple[Co
     clients.close()
 
 
-def test_who_must_wait_for_the_handshake_does_not_begin_anew(
+def test_pending_handshake_is_not_restarted(
     inside: tuple[Context, Gate], outside: Context, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As when a thousand agents come at once: else none would ever get in."""
@@ -184,7 +182,7 @@ def test_who_must_wait_for_the_handshake_does_not_begin_anew(
     clients.close()
 
 
-def test_a_message_of_very_many_parts_is_read_in_portions(inside: tuple[Context, Gate], outside: Context) -> None:
+def test_message_with_very_many_parts_is_read_in_batches(inside: tuple[Context, Gate], outside: Context) -> None:
     clients = ClientSocket.on_network(inside[0], PAIR, "127.0.0.1:0", inside[1])
     stranger = open_socket(outside, zmq.DEALER, queue=10)
     secure_client(stranger, PAIR.public, generate())
@@ -219,7 +217,7 @@ def test_what_can_not_be_connected_to_is_a_wrong_setting(outside: Context, tmp_p
         Connection.to_path(outside, tmp_path / ("x" * 120))
 
 
-def test_who_holds_another_key_is_told_from_who_is_not_there(inside: tuple[Context, Gate], outside: Context) -> None:
+def test_wrong_key_is_distinguished_from_an_absent_server(inside: tuple[Context, Gate], outside: Context) -> None:
     clients = ClientSocket.on_network(inside[0], PAIR, "127.0.0.1:0", inside[1])
     right = connect(outside, clients)
     wrong = Connection.to_server(outside, clients.address, generate().public, generate())
@@ -248,7 +246,7 @@ def test_a_lost_connection_stays_lost(inside: tuple[Context, Gate], outside: Con
         each.close()
 
 
-def test_a_loss_between_two_looks_is_noticed(inside: tuple[Context, Gate], outside: Context) -> None:
+def test_loss_between_two_checks_is_detected(inside: tuple[Context, Gate], outside: Context) -> None:
     context, gate = inside
     address = own_address()
     clients = ClientSocket.on_network(context, PAIR, address, gate)

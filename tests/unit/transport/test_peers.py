@@ -63,7 +63,7 @@ def test_messages_go_both_ways_in_order(servers: list[Server]) -> None:
     assert one.got == [(two.pair.public, b"answer")]
 
 
-def test_who_was_heard_is_known_by_address(servers: list[Server]) -> None:
+def test_peer_that_was_heard_is_known_by_address(servers: list[Server]) -> None:
     one, two = servers
     assert two.peers.host_of(one.pair.public) == ""
     one.peers.send(TWO, b"x")

@@ -35,7 +35,7 @@ def test_wakeups_are_folded_and_come_again_after_clear() -> None:
     wakeup.wake()
 
 
-def test_no_item_is_left_behind() -> None:
+def test_no_item_is_skipped() -> None:
     wakeup, poller, items, taken = Wakeup(), Poller(), list[int](), 0
     poller.register(wakeup)
 
@@ -69,7 +69,7 @@ def test_descriptors_can_be_polled_and_left() -> None:
     os.close(write)
 
 
-def test_a_socket_is_told_of_until_it_was_emptied(tmp_path: Path) -> None:
+def test_socket_is_reported_until_it_is_drained(tmp_path: Path) -> None:
     """Its descriptor tells of a message once."""
     with zmq_context() as context:
         socket = ClientSocket.on_path(context, tmp_path / "socket")

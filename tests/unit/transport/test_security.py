@@ -41,7 +41,7 @@ def test_a_key_file_gives_back_the_pair(tmp_path: Path) -> None:
     assert pair.secret not in repr(pair)
 
 
-def test_a_secret_makes_the_same_key_pair_everywhere_and_proves_who_knows_it() -> None:
+def test_secret_yields_the_same_key_pair_everywhere_and_proves_its_knowledge() -> None:
     """The key is written down, since servers of all versions must meet."""
     secret, other = ClusterSecret("0123456789abcdef" * 4), ClusterSecret(ClusterSecret.draw())
     assert secret.pair.public == PUBLIC_OF_SECRET
@@ -110,7 +110,7 @@ def test_a_bad_key_file_is_named(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("key", ["", "short", "\u20ac" * 40, "~" * 40, "a" * 41])
-def test_what_is_no_key_is_refused(key: str) -> None:
+def test_invalid_key_is_refused(key: str) -> None:
     with pytest.raises(ConfigError, match="not a CURVE key"):
         check_key(key)
 
@@ -173,7 +173,7 @@ def test_the_sender_is_the_key_whatever_routing_id_it_claims() -> None:
         peers.close()
 
 
-def test_an_unknown_key_is_refused_and_told_once() -> None:
+def test_unknown_key_is_refused_and_logged_once() -> None:
     mine, impostor = generate(), generate()
     told: list[tuple[str, str]] = []
     with gated_context(lambda domain, key: told.append((domain, key))) as (context, gate), zmq_context() as outside:
@@ -217,7 +217,7 @@ def test_the_accepted_set_changes_while_running() -> None:
         peers.close()
 
 
-def test_without_a_gate_nobody_gets_in() -> None:
+def test_no_client_is_accepted_without_a_gate() -> None:
     mine, theirs = generate(), generate()
     with gated_context() as (context, gate), zmq_context() as outside:
         gate.accept([theirs.public])
@@ -233,7 +233,7 @@ def test_without_a_gate_nobody_gets_in() -> None:
 
 
 @pytest.mark.parametrize("domain", ["RAFT", "other"])
-def test_an_unknown_domain_lets_nobody_in(domain: str) -> None:
+def test_unknown_domain_accepts_no_client(domain: str) -> None:
     mine, theirs = generate(), generate()
     with gated_context() as (context, gate), zmq_context() as outside:
         gate.accept([theirs.public])
@@ -308,7 +308,7 @@ def test_a_context_has_one_gate() -> None:
         Gate(context)
 
 
-def test_a_closed_context_waits_for_nobody() -> None:
+def test_closed_context_does_not_wait() -> None:
     context = open_context()
     socket = dial(context, "127.0.0.1:1", generate().public, generate())
     assert not sockets.writable(socket)

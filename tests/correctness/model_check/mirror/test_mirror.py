@@ -89,7 +89,7 @@ FAULTS = {
 
 
 @pytest.mark.parametrize("name", FAULTS)
-def test_a_planted_fault_is_found(name: str) -> None:
+def test_planted_bug_is_found(name: str) -> None:
     scope, edit, found = FAULTS[name]
     with planted(edit):
         result = searched(scope)

@@ -20,7 +20,7 @@ def test_every_order_of_events(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", FAULTS)
-def test_a_planted_fault_is_found(name: str) -> None:
+def test_planted_bug_is_found(name: str) -> None:
     fault = FAULTS[name]
     with planted(fault.edit):
         result = search(World(SCOPES[fault.scope], fault.budgets), SECONDS)

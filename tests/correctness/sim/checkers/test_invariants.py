@@ -43,7 +43,7 @@ def test_a_leader_elected_late_needs_only_what_earlier_terms_committed(judge: In
     takes_office(judge, A, 2)
 
 
-def test_nobody_is_elected_while_a_lease_holds_but_for_a_term_that_is_over(judge: Invariants) -> None:
+def test_no_election_while_a_lease_holds_except_for_a_past_term(judge: Invariants) -> None:
     """Found by seed 361: the votes of term 2 arrive when the leader of term 3 has its lease."""
     judge.lease_holds(A, 3, B, 2)
     with pytest.raises(Violation, match="invariant 12: elected while another's lease holds"):
@@ -76,7 +76,7 @@ def test_a_follower_of_this_term_has_what_it_acknowledged(judge: Invariants) -> 
         takes_office(judge, A, 2, [progress(2)])
 
 
-def test_until_it_is_told_of_a_snapshot_that_its_disk_has_a_server_believes_in_its_old_log(judge: Invariants) -> None:
+def test_server_trusts_its_old_log_until_notified_of_the_snapshot_on_its_disk(judge: Invariants) -> None:
     """Found by seed 43: the entry behind the snapshot had never been committed."""
     judge.ledger.records[A].submitted = judge.ledger.records[A].durable = TermLog(0, 0, [1, 2, 2])
     judge.installed(A, Base(2, 3, 0, judge.ledger.configurations[1, 1], 1))
@@ -97,7 +97,7 @@ def test_a_state_may_be_ahead_of_a_log_that_has_forgotten_its_end(judge: Invaria
         from_scratch(judge.ledger)
 
 
-def test_a_disk_may_forget_that_the_log_was_cut(judge: Invariants) -> None:
+def test_disk_may_forget_a_log_compaction(judge: Invariants) -> None:
     """Found by seed 3057: a flipped bit undid the last transaction, which had only dropped what the state holds."""
     record = judge.ledger.records[A]
     for index, term, previous in ((1, 1, 0), (2, 3, 1)):
@@ -109,7 +109,7 @@ def test_a_disk_may_forget_that_the_log_was_cut(judge: Invariants) -> None:
         judge.booted(A, 3, TermLog(0, 0, [1, 1]), 0, None, promised=2, faulty=True)
 
 
-def test_nobody_applies_beyond_what_it_knows_to_be_committed(judge: Invariants) -> None:
+def test_no_server_applies_beyond_its_known_commit_index(judge: Invariants) -> None:
     judge.booted(A, 2, TermLog(0, 0, [1, 3]), 0, None)
     judge.restored(A, 1)
     judge.ledger.records[A].applied = 2
@@ -117,7 +117,7 @@ def test_nobody_applies_beyond_what_it_knows_to_be_committed(judge: Invariants) 
         from_scratch(judge.ledger)
 
 
-def test_a_log_may_still_be_cut_where_a_state_was_that_is_lost(judge: Invariants) -> None:
+def test_log_may_still_be_compacted_up_to_a_lost_state(judge: Invariants) -> None:
     judge.restored(A, 2)
     judge.lost(A)
     judge.compacted(A, Base(2, 3, 0, judge.ledger.configurations[1, 1], 1))
@@ -127,7 +127,7 @@ def test_a_log_may_still_be_cut_where_a_state_was_that_is_lost(judge: Invariants
         judge.compacted(B, Base(2, 3, 0, judge.ledger.configurations[1, 1], 1))
 
 
-def test_without_a_state_nobody_leads_or_answers(judge: Invariants) -> None:
+def test_server_without_a_state_neither_leads_nor_answers(judge: Invariants) -> None:
     judge.lost(A)
     with pytest.raises(Violation, match="invariant 4: a leader without a state"):
         takes_office(judge, A, 4)
@@ -137,7 +137,7 @@ def test_without_a_state_nobody_leads_or_answers(judge: Invariants) -> None:
     judge.read_answered(A, 2, 2)
 
 
-def test_a_spoilt_digest_is_overlooked_until_most_voters_have_told_another(judge: Invariants) -> None:
+def test_corrupted_digest_is_ignored_until_most_voters_report_another(judge: Invariants) -> None:
     judge.resembles(A, 2, 7)
     judge.doubted(A)
     judge.resembles(A, 2, 8)
@@ -162,7 +162,7 @@ def test_two_states_that_are_wrong_in_different_ways_do_not_contradict_each_othe
     judge.compared(StateDigest(B, A, 2, "rows", (9).to_bytes(16, "big")), configuration)
 
 
-def test_what_a_removed_server_tells_of_its_state_is_no_reason_to_count_again(judge: Invariants) -> None:
+def test_digest_of_a_removed_server_does_not_trigger_a_recount(judge: Invariants) -> None:
     """Found by seed 2586: two of five had contradicted when two others were removed, one of which told its digest too."""
     judge.resembles(B, 2, 7)
     judge.doubted(A)

@@ -55,7 +55,7 @@ def test_results_must_be_those_of_the_model() -> None:
         log.add(KvPut("k", b"3", cas=1), Done(3, version=3))
 
 
-def test_a_numbered_write_takes_effect_once_and_its_client_hears_of_that() -> None:
+def test_deduplicated_write_takes_effect_once_and_its_client_learns_that() -> None:
     log = Log()
     log.add(RegisterClient(), Done(1))
     log.add(KvPut("k", b"1"), Done(2, version=1), client=1, number=1)
@@ -97,7 +97,7 @@ def test_a_read_shows_what_was_there_in_time() -> None:
     assert [log.oracle.commit_at(time) for time in (-1.0, 0.5, 1.0, 2.9, 9.0)] == [0, 0, 1, 2, 3]
 
 
-def test_a_session_lives_as_long_as_it_was_promised() -> None:
+def test_session_lives_as_long_as_its_ttl_guarantees() -> None:
     log = Log()
     log.oracle.promised("s", 0.9)
     log.add(CreateSession("s", "", ttl_ms=1000, lock_delay_ms=0, node_checks=()), Done(1))
@@ -120,7 +120,7 @@ def test_nothing_is_written_under_an_old_token() -> None:
         history.judge(lambda key, value: None)
 
 
-def test_a_put_that_nobody_heard_of_is_settled_by_the_log() -> None:
+def test_unacknowledged_put_is_decided_by_the_log() -> None:
     history = History()
     history.add(("kv", "k"), Operation(0.0, FOREVER, ("put", b"1")))
     history.add(("kv", "k"), Operation(5.0, 6.0, ("get",), ()))

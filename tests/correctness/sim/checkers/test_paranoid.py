@@ -93,7 +93,7 @@ def test_a_leader_believes_what_is_true_of_every_disk(ledger: Ledger) -> None:
     followers(ledger, leader(2, 3))
 
 
-def test_nobody_believes_its_own_disk_to_have_more_than_it_has(ledger: Ledger) -> None:
+def test_no_server_believes_its_disk_has_more_than_it_has(ledger: Ledger) -> None:
     ledger.records[A].durable = TermLog(0, 0, [1])
     with pytest.raises(Violation, match="invariant 9"):
         followers(ledger, leader(1, 2))
@@ -154,7 +154,7 @@ def test_terms_rise_on_a_disk_and_each_has_one_vote(
     ("asked", "broken"),
     [([(1, 2)], ""), ([(2, 1)], ""), ([(1, 1)], "11: a vote for an older log"), ([], "11: a vote for an older log")],
 )
-def test_votes_go_to_who_asked_with_a_log_as_new_as_the_voters(
+def test_votes_go_only_to_candidates_with_an_up_to_date_log(
     asked: list[tuple[int, int]], broken: str, ledger: Ledger, rerun: Rerun
 ) -> None:
     facts = Facts()
@@ -214,7 +214,7 @@ def written(command: Command, client: int = 0, number: int = 0) -> tuple[int, by
     return 1, encode_command(CommandHeader(1, client, number, number and 1), encode(command))
 
 
-def test_a_numbered_write_takes_effect_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_deduplicated_write_takes_effect_once(monkeypatch: pytest.MonkeyPatch) -> None:
     put = written(KvPut("k", b"1"), client=1, number=1)
     log = [written(RegisterClient("c")), put, put]
     Rerun(log, []).judge()
@@ -291,7 +291,7 @@ def pairs(index: int) -> KvPairs:
         (Done(1, version=1), "13: a client heard of another's write"),
     ],
 )
-def test_a_client_is_told_the_result_of_its_own_write(result: Done, broken: str) -> None:
+def test_client_gets_the_result_of_its_own_write(result: Done, broken: str) -> None:
     expect(broken, told(Write(msgspec.Raw(encode(TWO))), Written(result)))
 
 
@@ -345,7 +345,7 @@ def test_a_session_lives_for_its_time(renewed: tuple[Renewed, ...], until: float
         hearsay.judge(rerun, [0.0, 1.0, 1.0, 9.0, until - 1.0])
 
 
-def test_after_healing_everybody_is_answered_in_time() -> None:
+def test_all_requests_are_answered_in_time_after_healing() -> None:
     time = count(10.0)
     hearsay = Hearsay(lambda: next(time), lambda: 2)
     with pytest.raises(Violation, match="17: nothing is written"):
@@ -364,7 +364,7 @@ def test_after_healing_everybody_is_answered_in_time() -> None:
 # --- in a run -------------------------------------------------------------------------------------------------------------
 
 
-def test_a_run_tells_its_judge_of_everything() -> None:
+def test_run_reports_everything_to_its_checker() -> None:
     """A judge that hears nothing finds nothing wrong."""
     with memory_directory() as directory:
         world = World(Options(8, seconds=5, paranoid=True), directory)  # a seed with a watcher

@@ -127,7 +127,7 @@ async def _requests(start: int) -> AsyncIterator[Any]:
 
 
 @pytest.mark.parametrize("seed", [4])
-def test_every_change_is_told_once_and_in_order(tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_every_change_arrives_once_and_in_order(tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     world: Any = World(Options(seed, seconds=12), tmp_path)
     agent = Agent(world)
     world.watchers = {NAME: agent}

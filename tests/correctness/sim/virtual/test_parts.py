@@ -123,7 +123,7 @@ def test_partitions_cut_some_links_between_members_and_not_all(shape: str) -> No
 
 
 @pytest.mark.parametrize("seed", range(25))
-def test_a_power_cut_leaves_what_was_finished_and_a_prefix_of_what_was_not(seed: int) -> None:
+def test_power_failure_keeps_finished_writes_and_a_prefix_of_the_others(seed: int) -> None:
     with memory_directory() as directory:
         world = World(Options(seed), directory)
         disk = Disk(world.around, "d1", Chance(f"disk/{seed}"))
@@ -150,7 +150,7 @@ def test_a_power_cut_leaves_what_was_finished_and_a_prefix_of_what_was_not(seed:
 
 
 @pytest.mark.parametrize("seed", range(25))
-def test_a_power_cut_in_the_helpers_work_leaves_the_state_whole_and_nothing_unsynced_counts(seed: int) -> None:
+def test_power_failure_during_background_work_leaves_the_state_whole_without_unsynced_data(seed: int) -> None:
     with memory_directory() as directory:
         world = World(Options(seed), directory)
         around, chance = world.around, Chance(f"helper/{seed}")
@@ -234,7 +234,7 @@ def test_after_a_flipped_bit_the_log_is_refused_or_whole_or_knows_what_it_lacks(
 
 
 @pytest.mark.parametrize("flipped", [8, 2000])
-def test_a_bit_that_no_reader_looks_at_is_no_damage_before_the_next_start(flipped: int) -> None:
+def test_flipped_bit_that_is_never_read_is_not_damage_before_the_next_start(flipped: int) -> None:
     """Found by seed 4215: it lay in the WAL, of which the file already had all pages."""
     with memory_directory() as directory:
         disk = Disk(World(Options(1), directory).around, "d1", Chance("unread"))
@@ -345,7 +345,7 @@ def test_lines_of_a_trace_hold_no_bytes() -> None:
     assert describe(write(3)) == "LogWrite(sequence=3 hard_state=HardState(term=1) slice=[3..3: 3@1])"
 
 
-def test_nothing_is_left_behind_in_memory_backed_storage() -> None:
+def test_nothing_is_left_in_memory_backed_storage() -> None:
     with memory_directory() as directory:
         assert directory.is_dir()
     assert not directory.exists()

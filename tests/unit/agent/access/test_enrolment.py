@@ -61,7 +61,7 @@ def test_a_join_token_sets_up_one_agent(tmp_path: Path, server: Server) -> None:
     assert kept.read_text().strip() not in json.dumps(first.lines())
 
 
-def test_an_agent_that_has_lost_its_folder_gets_in_again_and_says_why_it_waits(tmp_path: Path, server: Server) -> None:
+def test_agent_that_lost_its_data_dir_enrols_again_and_logs_why_it_waits(tmp_path: Path, server: Server) -> None:
     join = tmp_path / "join"
     agent = an_agent(tmp_path, "h1", server, f'join_token_file = "{join}"')
     with server.running():
@@ -131,7 +131,7 @@ def get(port: int, path: str, method: str = "GET") -> int:
         connection.close()
 
 
-def test_a_revoked_token_ends_everywhere_as_soon_as_it_is_told(tmp_path: Path, server: Server) -> None:
+def test_revoked_token_stops_working_everywhere_once_the_agent_is_notified(tmp_path: Path, server: Server) -> None:
     port = own_ports(1)[0]
     agent = an_agent(tmp_path, "h1", server)
     agent.first = KEPT_FOR_AN_HOUR

@@ -55,7 +55,7 @@ async def test_each_state_is_said_once(caplog: pytest.LogCaptureFixture) -> None
 
 
 @pytest.mark.parametrize("first", [ANONYMOUS, OFF, VALID])
-async def test_an_agent_that_began_without_a_token_trusts_what_it_is_told(first: TokenRules) -> None:
+async def test_agent_started_without_a_token_trusts_the_permissions_it_receives(first: TokenRules) -> None:
     cluster = FakeCluster()
     cluster.rules = first
     permissions = OwnToken(cluster, lambda: None)
@@ -138,7 +138,7 @@ async def test_heartbeats(caplog: pytest.LogCaptureFixture) -> None:
 
 
 @pytest.mark.parametrize("refusal", [NotFoundError("no such node"), ConflictError("it belongs to another agent")])
-async def test_a_server_that_lags_behind_a_registration_alarms_nobody(
+async def test_server_lagging_behind_a_registration_causes_no_warning(
     caplog: pytest.LogCaptureFixture, refusal: CoorddError
 ) -> None:
     cluster = FakeCluster()
@@ -190,7 +190,7 @@ def test_dns_has_the_agents_token_until_one_is_chosen_and_an_empty_one_means_the
     assert tokens.dns == "for all"
 
 
-def test_users_with_certificates_have_their_tokens_in_a_folder(tmp_path: Path) -> None:
+def test_certificate_users_have_their_tokens_in_a_directory(tmp_path: Path) -> None:
     (tmp_path / "kube-apiserver").write_text("secret\n")
     (tmp_path / "kube-apiserver").chmod(0o600)
     settings = AgentSettings(servers=SERVERS, etcd=EtcdSettings(users_dir=tmp_path))
@@ -202,7 +202,7 @@ def test_users_with_certificates_have_their_tokens_in_a_folder(tmp_path: Path) -
     assert [key for key, _ in settings.conflicts()] == ["etcd.users_dir"], "nobody would check the certificates"
 
 
-def test_a_folder_that_is_not_there_is_named(tmp_path: Path) -> None:
+def test_missing_directory_is_named_in_the_error(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"etcd\.users_dir .*/nowhere can't be read"):
         Tokens(AgentSettings(servers=SERVERS, etcd=EtcdSettings(users_dir=tmp_path / "nowhere")))
 
@@ -227,11 +227,11 @@ def test_a_host_can_not_go_round_it_with_ever_new_tokens() -> None:
     assert len([rates.allow(f"u{n}", "") for n in range(2 * MAX_BUCKETS)]) > len(rates._buckets) == MAX_BUCKETS
 
 
-def test_this_host_is_no_other() -> None:
+def test_local_host_is_not_confused_with_another() -> None:
     assert [other_host(one) for one in ("127.0.0.1", "::1", "10.0.0.1")] == ["", "", "10.0.0.1"]
 
 
-def test_no_token_takes_all_places_for_services_and_checks_of_a_host(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_one_token_cannot_exhaust_the_quota_of_local_services_and_checks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(local_permissions, "MAX_SERVICES", 16)
     monkeypatch.setattr(local_permissions, "MAX_CHECKS", 32)
     known = NO_REGISTRATIONS

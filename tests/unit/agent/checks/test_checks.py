@@ -103,7 +103,7 @@ def test_without_a_result_a_check_runs_soon_but_not_all_at_once() -> None:
     assert max(sum(begin <= one < begin + 0.1 for one in begun) for begin in begun) < 40
 
 
-def test_a_known_result_stands_until_the_next_run() -> None:
+def test_known_result_is_kept_until_the_next_run() -> None:
     assert len(begin_of_runs(50, "passing", soon=False, within_s=0.2)) <= 1
 
 
@@ -141,7 +141,7 @@ async def test_what_a_probe_raises_is_critical() -> None:
     assert reports[0] == ("c", "critical", "no route")
 
 
-def test_output_is_cut_between_characters() -> None:
+def test_output_is_truncated_at_a_character_boundary() -> None:
     text = "é" * MAX_OUTPUT_BYTES
     assert len(shorten(text).encode()) == MAX_OUTPUT_BYTES
     assert shorten("x" + text).encode().decode() == "x" + "é" * ((MAX_OUTPUT_BYTES - 1) // 2)

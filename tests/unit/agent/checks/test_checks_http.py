@@ -157,7 +157,7 @@ async def test_redirects_are_followed_if_asked_for() -> None:
     assert "secret" not in seen[0], "it was meant for the first host"
 
 
-async def test_a_redirect_in_a_circle_ends() -> None:
+async def test_redirect_loop_fails() -> None:
     seen: list[str] = []
     async with listening(answering("307 Again", head="Location: /\r\n", seen=seen)) as port:
         outcome = await http(CheckSpec(http=f"http://127.0.0.1:{port}/", follow_redirects=True), NETWORK)
@@ -211,7 +211,7 @@ def test_authorities_are_read_from_a_file_alone() -> None:
         tls_context(CheckSpec(tls_ca_file="/dev/zero"), "")
 
 
-async def test_tcp_with_tls_is_critical_where_nobody_speaks_it() -> None:
+async def test_tcp_check_with_tls_is_critical_against_a_plain_port() -> None:
     async def greet(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(b"220 mail\r\n")
 
@@ -291,7 +291,7 @@ async def test_http_checks_are_guarded(allowed: bool) -> None:
         await http(CheckSpec(http="http://web/"), Looking(allow_link_local=allowed))
 
 
-async def test_a_silent_name_server_delays_only_who_asks_it(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unresponsive_name_server_delays_only_its_own_checks(monkeypatch: pytest.MonkeyPatch) -> None:
     names = NameServer(monkeypatch, {"here": ["127.0.0.1"]}, silent="away")
     network = Network(allow_link_local=False)
     async with listening(answering("200 OK")) as port:
@@ -307,7 +307,7 @@ async def test_a_silent_name_server_delays_only_who_asks_it(monkeypatch: pytest.
         assert {str(one) for one in ended} == {"no name server answered"}
 
 
-async def test_a_look_up_nobody_waits_for_any_more_leaves_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_abandoned_lookup_leaves_no_state(monkeypatch: pytest.MonkeyPatch) -> None:
     names = NameServer(monkeypatch, {}, silent="away")
     network = Network(allow_link_local=False)
     with pytest.raises(TimeoutError):
@@ -341,7 +341,7 @@ async def test_each_address_of_a_name_is_tried(monkeypatch: pytest.MonkeyPatch) 
             await tcp(CheckSpec(tcp=f"lost:{port}"), network)
 
 
-async def test_a_socket_that_meets_itself_is_no_server() -> None:
+async def test_self_connected_socket_is_not_a_server() -> None:
     real = socket.socket.connect_ex
 
     def from_the_same_port(self: socket.socket, to: Any) -> int:

@@ -214,7 +214,7 @@ def has_ended(process: int) -> bool:
         return True
 
 
-async def test_a_script_that_is_ended_while_it_starts_leaves_nothing_behind(tmp_path: Path) -> None:
+async def test_script_cancelled_while_starting_leaves_no_process(tmp_path: Path) -> None:
     path = tmp_path / "pid"
     known = set(psutil.Process().children())
     probe = asyncio.create_task(
@@ -231,7 +231,7 @@ async def test_a_script_that_is_ended_while_it_starts_leaves_nothing_behind(tmp_
 
 
 @pytest.mark.parametrize("end", ["exit 0", "wait"])
-async def test_nothing_that_a_script_started_stays_behind(end: str, tmp_path: Path) -> None:
+async def test_child_processes_of_a_script_are_killed(end: str, tmp_path: Path) -> None:
     """Whether it ends by itself or takes too long."""
     path = tmp_path / "pid"
     command = f"sleep 1000 & echo $! > {path}.new; mv {path}.new {path}; {end}"
@@ -332,7 +332,7 @@ async def test_a_port_must_be_open(protocol: str) -> None:
     assert (await listener(spec, NETWORK)).status == "critical"
 
 
-async def test_figures_of_this_host() -> None:
+async def test_host_metrics() -> None:
     usage = shutil.disk_usage("/")
     used = 100 * usage.used / (usage.used + usage.free)
     outcome = await disk(CheckSpec(disk="/", warning_above=0.001, critical_above=100), NETWORK)
@@ -344,7 +344,7 @@ async def test_figures_of_this_host() -> None:
         await disk(CheckSpec(disk="/no/such/folder"), NETWORK)
 
 
-def test_a_figure_is_judged_by_the_limits_of_its_kind_or_its_own() -> None:
+def test_host_metric_is_compared_with_default_or_custom_thresholds() -> None:
     spec = CheckSpec(memory=True, critical_above=92.5)
     assert limits_of(spec) == (90, 92.5)
     assert [judge(spec, percent, "x")[0] for percent in (90, 90.1, 92.5, 92.6)] == [

@@ -54,7 +54,9 @@ async def test_servers_with_their_health_and_the_last_minutes(served: Served, mo
     assert "Healthy" not in server, "a new leader does not know yet"
 
 
-async def test_without_a_leader_each_server_is_asked_by_itself(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_each_server_is_queried_directly_without_a_leader(
+    served: Served, monkeypatch: pytest.MonkeyPatch
+) -> None:
     servers = [
         ServerInfo(make_server_id(name, "0" * 32), "", name, "", True, False) for name in ("alpha", "beta", "gamma")
     ]
@@ -80,7 +82,7 @@ async def test_without_a_leader_each_server_is_asked_by_itself(served: Served, m
     ]
 
 
-async def test_the_version_of_an_agent_stands_in_no_document_of_consuls(served: Served) -> None:
+async def test_agent_version_does_not_appear_in_consul_documents(served: Served) -> None:
     fields = LaterFields("node", "", {"agent_version": "1.2", "zone": "a"})
     await served.cluster.apply(Register("h1", "10.0.0.1", later_fields=(fields,)))
     await served.cluster.apply(Register("external", "10.0.0.2"))
@@ -131,7 +133,7 @@ async def test_keys_are_searched_for_a_while(monkeypatch: pytest.MonkeyPatch) ->
     assert found == {"Keys": [], "More": False, "Unsearched": True}
 
 
-async def test_a_folder_is_counted_and_deleted_but_for_what_came_later(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_prefix_is_counted_and_deleted_except_for_later_writes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coordd.state.pages.MAX_KEYS", 3)
     monkeypatch.setattr("coordd_agent.consul.keys.kv._MAX_PAGES", 3)
     served = Served()
@@ -165,12 +167,12 @@ async def test_a_server_that_can_not_search_keys_finds_no_wrong_ones(monkeypatch
     assert answer.status == 501
 
 
-async def test_the_page_is_told_of_the_dashboard(served: Served) -> None:
+async def test_web_ui_gets_the_dashboard_url(served: Served) -> None:
     found = (await served.get("/ui/settings.json")).json
     assert found == {"Datacenter": "dc1", "DashboardURL": served.agent.dashboard_url}
 
 
-async def test_the_page_names_all_its_modules_so_that_a_browser_fetches_them_at_once() -> None:
+async def test_web_ui_preloads_all_its_modules() -> None:
     start = (resources.files("coordd_agent.ui") / "index.html").read_text()
     modules = {file.name for file in resources.files("coordd_agent.ui").iterdir() if file.name.endswith(".js")}
     assert set(re.findall(r'(?:src|href)="(\w+\.js)"', start)) == modules
@@ -179,7 +181,7 @@ async def test_the_page_names_all_its_modules_so_that_a_browser_fetches_them_at_
 # --- checks ------------------------------------------------------------------------------------------------------------
 
 
-async def test_the_time_stands_beside_each_status(served: Served) -> None:
+async def test_each_status_has_its_time_of_change(served: Served) -> None:
     http = CheckDefinition("http", "HTTP", "critical", "web")
     for command in (
         RaiseFeatureLevel(1, 7),
@@ -316,7 +318,7 @@ async def test_an_agent_that_starts_without_servers_is_ready_if_it_was_taken_in_
 # --- keys --------------------------------------------------------------------------------------------------------------
 
 
-async def test_a_folder_of_any_size_is_deleted(served: Served) -> None:
+async def test_prefix_of_any_size_is_deleted(served: Served) -> None:
     served.cluster.world = World(limits=Limits(rows_for_one_command=2))
     for key in ("a/1", "a/2", "a/3", "a/4", "a/5", "b"):
         served.cluster.world.done(KvPut(key, b""))

@@ -63,7 +63,7 @@ async def test_a_read_waits_for_a_change_there(served: Served) -> None:
     assert (await waiting).index > before.index
 
 
-async def test_a_cut_line_and_an_unknown_name_are_answered_at_once(served: Served) -> None:
+async def test_partitioned_and_unknown_datacenters_fail_at_once(served: Served) -> None:
     assert (await served.get("/v1/kv/a?dc=dc2")).status == 404
     served.cluster.joined["dc2"].fault = NoLeaderError("the line is cut")
     for target in ("/v1/kv/a?dc=dc2", "/v1/health/service/web?dc=dc2", "/v1/catalog/nodes?dc=dc3"):
@@ -150,7 +150,7 @@ async def test_the_servers_there_are_followed_for_dns(served: Served) -> None:
         await anext(follow(served.cluster, JoinedServers("dc2"), None))
 
 
-async def test_the_page_is_told_of_joined_datacenters_and_copies(served: Served) -> None:
+async def test_web_ui_gets_joined_datacenters_and_mirrors(served: Served) -> None:
     assert (await Served().get("/v1/coordd/datacenters")).json == {"Datacenters": [], "Copies": []}
     there = (ServerElsewhere("127.0.0.1:1", "k" * 40),)
     served.cluster.world.done(JoinDatacenter("dc2", "c2", there, known_as="dc1"))
@@ -178,7 +178,7 @@ async def test_the_page_is_told_of_joined_datacenters_and_copies(served: Served)
 
 
 @pytest.mark.parametrize("has_access_control", [True, False])
-async def test_another_datacenter_judges_nothing_on_this_host(served: Served, has_access_control: bool) -> None:
+async def test_remote_datacenter_authorizes_nothing_on_this_host(served: Served, has_access_control: bool) -> None:
     """Neither its tokens nor its lack of access control open the agent."""
     if has_access_control:
         served.cluster.joined["dc2"].world.done(AclBootstrap("root", hashlib.sha256(b"theirs").digest()))

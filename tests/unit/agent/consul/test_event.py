@@ -72,7 +72,7 @@ async def test_a_payload_has_a_limit() -> None:
     assert "exceeds configured limit of 512 bytes" in got.text
 
 
-async def test_who_waits_for_one_name_is_not_woken_by_another(served: Served) -> None:
+async def test_waiter_for_one_name_is_not_woken_by_another(served: Served) -> None:
     await served.put("/v1/event/fire/mine")
     index = (await served.get("/v1/event/list?name=mine")).index
     waiting = asyncio.create_task(served.get(f"/v1/event/list?name=mine&index={index}&wait=10m"))
@@ -103,11 +103,11 @@ async def test_a_wait_for_events_ends_in_time(served: Served) -> None:
     assert (await served.get("/v1/event/list?index=999&wait=10s")).index < 999, "another last event than the known one"
 
 
-async def test_a_name_that_is_no_unicode_is_shown_as_consul_does() -> None:
+async def test_non_unicode_name_is_shown_as_in_consul() -> None:
     assert (await Served().put("/v1/event/fire/a%FFb")).json["Name"] == "a\ufffdb"
 
 
-async def test_a_pattern_that_nobody_can_use_fits_nothing(served: Served) -> None:
+async def test_unusable_pattern_matches_nothing(served: Served) -> None:
     """An earlier version has let it in."""
     for pattern in ("(" * 400 + "a" + ")" * 400, "(?:a{1000}){1000}", "(?V1)a"):
         await served.cluster.apply(FireEvent(str(uuid.uuid4()), "bad", node_filter=pattern))

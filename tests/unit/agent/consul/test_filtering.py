@@ -126,7 +126,7 @@ def test_what_makes_no_sense(expression: str, reason: str) -> None:
         ("Service.EnableTagOverride", "yes", 'strconv.ParseBool: parsing "yes": invalid syntax'),
     ],
 )
-def test_a_value_of_the_wrong_kind_is_told_with_its_selector(selector: str, value: str, reason: str) -> None:
+def test_type_error_names_its_selector(selector: str, value: str, reason: str) -> None:
     with pytest.raises(HttpError) as raised:
         compiled("health entry", f"{selector} == {value}")
     assert raised.value.text.endswith(f': Failed to coerce value "{value}" for selector "{selector}": {reason}')
@@ -148,7 +148,7 @@ def test_any_text_is_compiled_or_refused(expression: str) -> None:
 
 
 @pytest.mark.parametrize("path", ["/v1/catalog/nodes", "/v1/agent/services", "/v1/catalog/services"])
-async def test_a_filter_that_takes_long_holds_up_nobody(path: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_slow_filter_does_not_block_other_requests(path: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """It is read and applied beside the loop, and not for ever."""
     served, threads = Served(), set[int]()
     await served.agent.local.change(lambda known: register(known, ServiceDefinition("web", "web"), ()))

@@ -35,7 +35,7 @@ def samples(text: str) -> dict[tuple[str, tuple[tuple[str, str], ...]], float]:
     }
 
 
-async def test_figures_of_the_agent(served: Served) -> None:
+async def test_agent_metrics(served: Served) -> None:
     for path in ("/metrics", "/v1/agent/metrics?format=prometheus"):
         got = await served.get(path)
         assert got.headers["content-type"].startswith("text/plain; version=")
@@ -60,7 +60,7 @@ async def test_prometheus_need_not_name_the_format(accept: str, kind: str) -> No
     assert got.headers["content-type"].startswith(kind)
 
 
-async def test_figures_come_again_and_again(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_metrics_stream_repeats(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(metrics, "STREAM_S", 0.001)
     reply = Served().application.answer(Incoming("GET", b"/v1/agent/metrics/stream", b""))
     assert not isinstance(reply, Reply)
@@ -96,7 +96,7 @@ async def test_names_have_the_units_of_prometheus_and_keep_those_they_had() -> N
     }
 
 
-async def test_figures_of_the_servers(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_server_metrics(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     answer = served.cluster._reply
 
     async def reply(body: object, token: str) -> object:
@@ -107,15 +107,13 @@ async def test_figures_of_the_servers(served: Served, monkeypatch: pytest.Monkey
     assert (found["coordd_term", (("name", "here"),)], found["coordd_up", (("name", "here"),)]) == (7.0, 1.0)
 
 
-async def test_a_server_that_does_not_answer_holds_up_no_figures(
-    served: Served, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_unresponsive_server_does_not_delay_metrics(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(metrics, "SERVER_S", 0.01)
     monkeypatch.setattr(served.cluster, "_reply", lambda body, token: asyncio.Event().wait())
     assert samples((await served.get("/metrics/servers")).text)["coordd_up", (("name", "here"),)] == 0.0
 
 
-async def test_a_token_that_may_not_read_them_does_not_look_like_servers_that_are_down(
+async def test_missing_permission_is_not_reported_as_servers_down(
     served: Served,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -99,7 +99,7 @@ async def test_changes_are_shown(served: tuple[Served, HttpClient]) -> None:
     await on_thread(work)
 
 
-async def test_rights_are_those_of_the_token(served: tuple[Served, HttpClient]) -> None:
+async def test_permissions_are_those_of_the_token(served: tuple[Served, HttpClient]) -> None:
     world, client = served
     world.cluster.world.done(AclBootstrap("root", bytes(32)))
     for work in (lambda: client.kv_put("a", b"1"), lambda: client.request(InfoRequest())):
@@ -115,7 +115,7 @@ async def test_rights_are_those_of_the_token(served: tuple[Served, HttpClient]) 
         CheckSpec(tcp="127.0.0.1:1", tls=True, tls_ca_file="/etc/shadow"),
     ],
 )
-async def test_checks_that_tell_what_a_host_has_need_a_setting(
+async def test_checks_that_reveal_host_details_need_a_setting(
     check: CheckSpec, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     served = Served()
@@ -152,7 +152,7 @@ async def test_what_needs_a_connection_that_stays_is_refused(served: tuple[Serve
         await on_thread(lambda: client.ask(request_types.request(Subscribe(1, KvGet("a")))))
 
 
-async def test_who_is_no_agent_is_told_apart() -> None:
+async def test_server_that_is_not_an_agent_is_detected() -> None:
     with refusing() as port:
         client = HttpClient(f"http://127.0.0.1:{port}")
         with pytest.raises(TransportError, match="no agent can be reached"):
@@ -219,7 +219,7 @@ async def test_files_for_https_that_can_not_be_used_are_named(tmp_path: Path) ->
             HttpClient("https://127.0.0.1:1", tls=tls)
 
 
-async def test_an_agent_behind_a_proxy_is_asked_below_its_path_with_the_proxys_password() -> None:
+async def test_agent_behind_a_proxy_is_called_with_its_path_and_password() -> None:
     asked: list[bytes] = []
 
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -59,7 +59,7 @@ async def test_settings_are_kept_with_an_index(served: Served) -> None:
     assert (await served.get(SETTINGS)).json["CleanupDeadServers"] is True
 
 
-async def test_who_does_not_know_our_setting_leaves_it_as_it_is(served: Served) -> None:
+async def test_client_unaware_of_the_coordd_setting_leaves_it_unchanged(served: Served) -> None:
     assert (await served.get(SETTINGS)).json["Admit"] is False
     assert (await served.put(SETTINGS, {"Admit": True})).json is True
     assert (await served.put(SETTINGS, {"MinQuorum": 3})).json is True

@@ -28,7 +28,7 @@ async def test_each_key_is_reached_and_no_other(served: Served, name: str, way: 
     assert {one["Value"] for one in left} == {"b3RoZXI="}
 
 
-async def test_keys_of_any_bytes_are_reached_by_the_names_that_the_page_is_given(served: Served) -> None:
+async def test_binary_keys_are_reachable_by_the_names_that_the_web_ui_gets(served: Served) -> None:
     for key in ("%FF%FEx", "%80", "%EF%BF%BD"):
         assert (await served.put(f"/v1/kv/{key}", key.encode())).json is True
         assert (await served.get(f"/v1/kv/?key={key}&raw")).body == key.encode()

@@ -41,7 +41,7 @@ async def settled(served: Served, count: int = 1) -> None:
         (KvPut("p/a", b"1"), "/v1/kv/p/?keys", KvPut("q/a", b""), KvDelete("p/a")),
     ],
 )
-async def test_a_change_wakes_those_who_wait_for_it_and_nobody_else(
+async def test_change_wakes_only_its_own_waiters(
     served: Served, first: KvPut | None, target: str, neighbour: KvPut, own: KvPut | KvDelete
 ) -> None:
     if first is not None:
@@ -59,7 +59,7 @@ async def test_a_change_wakes_those_who_wait_for_it_and_nobody_else(
     assert after.index == served.cluster.world.index > before.index
 
 
-async def test_an_identical_write_wakes_nobody(served: Served) -> None:
+async def test_identical_write_wakes_no_waiter(served: Served) -> None:
     await served.cluster.apply(KvPut("a", b"1"))
     waiting = ask(served, f"/v1/kv/a?index={served.cluster.world.index}&wait=1m")
     await settled(served)
@@ -197,7 +197,7 @@ async def test_an_answer_is_indented_and_packed_if_asked(served: Served) -> None
         assert "content-encoding" not in got.headers
 
 
-async def test_a_path_tells_its_methods(served: Served) -> None:
+async def test_path_reports_its_allowed_methods(served: Served) -> None:
     got = await served.ask("OPTIONS", "/v1/kv/a")
     assert (got.status, got.headers["allow"], got.body) == (200, "OPTIONS,GET,PUT,DELETE", b"")
     assert (await served.ask("OPTIONS", "/v1/query/x/execute")).json == {}
@@ -235,13 +235,13 @@ SOMEBODY = "11111111-0000-0000-0000-000000000000"
         ("wait=x&index=x", "Invalid Cache-Control header."),
     ],
 )
-async def test_the_first_fault_is_told(parameters: str, text: str) -> None:
+async def test_first_error_is_reported(parameters: str, text: str) -> None:
     got = await Served().get(f"/v1/catalog/nodes?{parameters}", **{"Cache-Control": "max-age=x"})
     assert (got.status, got.text) == (400, text)
 
 
 @pytest.mark.parametrize("age", ["0", "0s", "-5s"])
-async def test_no_age_is_no_wish_for_a_stale_answer(age: str) -> None:
+async def test_missing_max_age_does_not_allow_a_stale_answer(age: str) -> None:
     got = await Served().get(f"/v1/catalog/nodes?max_stale={age}&consistent")
     assert got.headers["x-consul-effective-consistency"] == "consistent"
 
@@ -314,7 +314,7 @@ async def test_others_do_without_a_datacenter(path: str) -> None:
     assert (await Served().get(f"{path}?dc=elsewhere&index=x")).status == 200
 
 
-async def test_the_datacenters_are_told_in_spite_of_faults(served: Served) -> None:
+async def test_datacenters_are_listed_despite_invalid_parameters(served: Served) -> None:
     got = await served.get("/v1/catalog/datacenters?stale&consistent", **{"Cache-Control": "max-age=x"})
     assert (got.status, got.text) == (400, f'{BOTH}Invalid Cache-Control header.["dc1"]')
     assert (await served.get("/v1/catalog/datacenters?max_stale=x")).text == 'Invalid max_stale value "x"["dc1"]'

@@ -48,7 +48,7 @@ async def test_changes_and_reads_together(served: Served) -> None:
     assert "Index" not in got.json
 
 
-async def test_one_that_only_reads_is_no_entry_of_the_log(served: Served) -> None:
+async def test_read_only_transaction_adds_no_log_entry(served: Served) -> None:
     served.cluster.world.done(KvPut("a", b"1"))
     applied = served.cluster.world.machine.applied
     got = await served.put("/v1/txn?stale", [kv("get", "a"), kv("get-or-empty", "b"), kv("check-not-exists", "b")])
@@ -61,7 +61,7 @@ async def test_one_that_only_reads_is_no_entry_of_the_log(served: Served) -> Non
     assert asked.consistency == "stale"
 
 
-async def test_all_errors_are_told_and_nothing_is_changed(served: Served) -> None:
+async def test_all_errors_are_reported_and_nothing_changes(served: Served) -> None:
     session = await served.session()
     served.cluster.world.done(KvPut("a", b"1"))
     assert await errors(
@@ -80,7 +80,7 @@ async def test_all_errors_are_told_and_nothing_is_changed(served: Served) -> Non
     assert (await served.get("/v1/kv/x")).status == 404
 
 
-async def test_what_is_wrong_by_itself_is_refused_before_anything_is_tried(served: Served) -> None:
+async def test_invalid_operation_is_refused_before_any_is_tried(served: Served) -> None:
     applied = served.cluster.world.machine.applied
     assert await errors(
         served, kv("set", ""), node("bogus"), node("set", ID="x"), service("set", Service=""), kv("get", "none")
@@ -111,7 +111,7 @@ async def test_a_failed_condition_changes_nothing_for_later_steps(served: Served
     ]
 
 
-async def test_a_node_is_not_looked_for_by_what_is_no_id() -> None:
+async def test_node_is_not_looked_up_by_an_invalid_id() -> None:
     fault = "node lookup by ID failed, wrong UUID: uuid string is wrong length for 'x'"
     assert await errors(Served(), node("get", ID="x")) == [(0, fault)]
 
@@ -153,7 +153,7 @@ async def test_what_the_catalog_refuses(served: Served) -> None:
     ]
 
 
-async def test_without_a_name_there_is_no_service_and_no_check(served: Served) -> None:
+async def test_service_and_check_require_a_name(served: Served) -> None:
     await txn(served, node("set"))
     for kind, make, nameless in (
         ("service", service, {"ID": "", "Service": ""}),
@@ -170,7 +170,7 @@ async def test_without_a_name_there_is_no_service_and_no_check(served: Served) -
     ("value", "fault"),
     [("MQ=", 3), ("MQ", 0), ("TWFuM", 4), ("MQ==x", 4), ("=", 0), ("M===", 1), ("MQ=x", 2), ("MWE=x", 4), ("TWFu=", 4)],
 )
-async def test_where_a_value_is_no_base64(value: str, fault: int) -> None:
+async def test_invalid_base64_value(value: str, fault: int) -> None:
     got = await Served().put("/v1/txn", [{"KV": {"Verb": "set", "Key": "a", "Value": value}}])
     assert (got.status, got.text) == (400, f"Failed to parse body: illegal base64 data at input byte {fault}")
 

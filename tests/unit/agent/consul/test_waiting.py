@@ -56,7 +56,7 @@ WRITES: tuple[tuple[str, str, object], ...] = (
 
 
 @pytest.mark.parametrize("read", READS)
-async def test_who_waits_hears_of_every_change(served: Served, read: str) -> None:
+async def test_blocking_query_sees_every_change(served: Served, read: str) -> None:
     await served.put("/v1/catalog/register", WEB)
     ids = {
         "session": await served.session(Node="n1", NodeChecks=[], LockDelay="0s"),

@@ -250,7 +250,7 @@ def test_a_nodes_tagged_address_has_a_name_of_its_own_in_srv_records() -> None:
     assert strings(srv.additional) == [f"{target} 0 IN AAAA fd00::1"]
 
 
-def test_an_ipv4_address_is_the_tagged_one_too_where_there_is_no_ipv6_address() -> None:
+def test_ipv4_address_is_also_the_tagged_address_without_an_ipv6_address() -> None:
     catalog = HandmadeCatalog()
     far = node("far", "far.example.com", tagged={"lan_ipv4": "10.0.0.7"})
     own = ServiceDefinition("b", "b", port=80, address="b.example.com", tagged_addresses={"lan_ipv4": ("10.0.0.8", 1)})
@@ -264,7 +264,7 @@ def test_an_ipv4_address_is_the_tagged_one_too_where_there_is_no_ipv6_address() 
         assert strings(srv.answer) == [f"{name}.service.coord. 0 IN SRV 1 1 80 {target}.addr.dc1.coord."]
 
 
-def test_an_address_that_is_no_host_has_no_records() -> None:
+def test_invalid_host_address_has_no_records() -> None:
     """From before the catalog looked at them."""
     catalog = HandmadeCatalog()
     for name, address in (("a", "http://10.0.0.2"), ("b", "10.0.0.3")):
@@ -384,7 +384,7 @@ def test_three_aliases_are_followed(catalog: HandmadeCatalog) -> None:
     assert [str(alias[0]) for alias in reply.answer] == [f"x{number}.node.coord." for number in range(1, 5)]
 
 
-def test_aliases_in_a_circle_come_to_an_end(catalog: HandmadeCatalog) -> None:
+def test_cname_loop_terminates(catalog: HandmadeCatalog) -> None:
     for one, other in (("x", "y"), ("y", "x")):
         catalog.add(node("h1", "10.0.0.1"), ServiceDefinition(one, one, address=f"{other}.service.coord"), "passing")
     assert len(Asker(catalog).ask("x.service.coord").answer) == 2
@@ -432,7 +432,7 @@ def test_a_limit_of_addresses_counts_no_aliases() -> None:
     assert [len(rrset) for rrset in asker.ask("far.service.coord", tcp=True).answer] == [1, 2]
 
 
-def test_names_that_cannot_stand_in_dns_are_left_out() -> None:
+def test_names_that_are_invalid_in_dns_are_omitted() -> None:
     catalog = HandmadeCatalog()
     catalog.add(node("bad..node", "10.0.0.1"), ServiceDefinition("w", "w", port=1), "passing")
     reply = Asker(catalog).ask("w.service.coord", "SRV")
@@ -505,7 +505,7 @@ def test_reverse_names_have_a_ptr_record_for_every_type(asker: Asker) -> None:
 @pytest.mark.parametrize(
     "name", ["4.3.2.1.in-addr.arpa", "x.in-addr.arpa", "999.1.1.1.in-addr.arpa", "1.ip6.arpa", "arpa"]
 )
-def test_reverse_names_of_nobody(asker: Asker, name: str) -> None:
+def test_reverse_lookup_of_unknown_addresses(asker: Asker, name: str) -> None:
     assert is_no_such_name(asker.ask(name, "PTR"))
 
 
@@ -521,13 +521,13 @@ def test_the_zone(asker: Asker) -> None:
 
 
 @pytest.mark.parametrize("name", ["service.coord", "web.service.coord", "dc1.coord", "service.consul"])
-def test_below_the_zone_there_are_no_name_servers(asker: Asker, name: str) -> None:
+def test_no_ns_records_below_the_zone_apex(asker: Asker, name: str) -> None:
     """BIND asks label by label, and takes the zone's own records here for an error."""
     ns = asker.ask(name, "NS")
     assert (ns.rcode(), ns.answer, len(ns.authority)) == (dns.rcode.NOERROR, [], 1)
 
 
-def test_servers_are_the_service_consul_unless_somebody_else_is(catalog: HandmadeCatalog) -> None:
+def test_servers_are_the_consul_service_unless_it_is_registered(catalog: HandmadeCatalog) -> None:
     asker = Asker(catalog)
     assert len(asker.ask("consul.service.coord", tcp=True).answer[0]) == 4
     srv = strings(asker.ask("consul.service.coord", "SRV").answer)

@@ -92,7 +92,7 @@ def test_a_token_that_may_not_read_the_service_consul_sees_no_servers(catalog: H
         assert reply.missing == {RemoteQuery("dc2", ServiceHealth("consul"))}
 
 
-def test_what_is_not_there_does_not_exist_and_what_is_cut_off_may(catalog: HandmadeCatalog) -> None:
+def test_missing_name_is_nxdomain_but_partitioned_datacenter_is_not(catalog: HandmadeCatalog) -> None:
     asker = Asker(catalog)
     for name in ("web.service.dc9.coord", "db.service.dc2.coord", "h1.node.dc2.coord", "x.query.dc2.coord"):
         assert asker.ask(name).rcode() == dns.rcode.NXDOMAIN

@@ -71,7 +71,7 @@ def test_without_compression_names_are_written_in_full() -> None:
     assert sizes[False] > sizes[True] + 100
 
 
-def test_what_is_not_cut_may_fill_512_bytes_compressed() -> None:
+def test_untruncated_answer_may_fill_512_compressed_bytes() -> None:
     reply = Asker(large(3, meta={"key": "v" * 30})).ask("big.service.coord", "SRV")
     assert len(reply.answer[0]) == 3
     assert sum(len(rrset) for rrset in reply.additional) == 6
@@ -86,7 +86,7 @@ def test_no_message_is_larger_than_was_asked(size: int, qtype: str) -> None:
 
 
 @pytest.mark.parametrize(("size", "kept", "texts_kept"), [(0, 3, 0), (512, 3, 0), (700, 10, 0), (4096, 10, 20)])
-def test_beside_a_part_of_the_answer_stand_addresses_alone(size: int, kept: int, texts_kept: int) -> None:
+def test_partial_answer_has_only_address_records_as_additional(size: int, kept: int, texts_kept: int) -> None:
     reply = Asker(large(10, meta={"a": "b", "c": "d"})).ask("big.service.coord", "SRV", size=size)
     kinds = [rrset.rdtype for rrset in reply.additional for _ in rrset]
     assert len(reply.answer[0]) == kinds.count(1) == kept

@@ -61,7 +61,7 @@ def test_a_client_subnet_has_no_key() -> None:
         PLAIN[:11] + b"\1" + PLAIN[12:],  # an additional record that is not there
     ],
 )
-def test_what_is_no_question_gets_no_reply(packet: bytes) -> None:
+def test_invalid_question_gets_no_reply(packet: bytes) -> None:
     assert reply_to(packet) is None
 
 
@@ -81,7 +81,7 @@ def test_not_exactly_one_question_is_a_format_error(count: int) -> None:
     assert dns.message.from_wire(reply).rcode() == dns.rcode.FORMERR
 
 
-def test_a_later_edns_version_is_told_so() -> None:
+def test_newer_edns_version_gets_badvers() -> None:
     packet = dns.message.make_query("a.coord", "A", use_edns=0, payload=1232).to_wire()
     version_at = len(packet) - 5
     reply = reply_to(packet[:version_at] + b"\1" + packet[version_at + 1 :])

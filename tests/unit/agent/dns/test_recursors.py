@@ -101,7 +101,7 @@ async def test_own_names_are_not_passed_on() -> None:
         assert (await udp(port, question("1.2.0.192.in-addr.arpa", "PTR"))).answer  # nobody's here
 
 
-async def test_what_does_not_fit_the_question_is_no_answer() -> None:
+async def test_response_to_another_question_is_ignored() -> None:
     def forged(query: dns.message.Message) -> list[bytes]:
         right = answer(query)
         wrong_id = bytes([right[0] ^ 1]) + right[1:]
@@ -149,7 +149,7 @@ async def test_the_first_question_about_an_address_is_passed_on_too() -> None:
 
 
 @pytest.mark.parametrize("transport", [Transport.UDP, Transport.TCP])
-def test_who_is_served_does_not_get_the_answer_of_who_is_not(transport: Transport) -> None:
+def test_allowed_client_does_not_get_the_answer_for_a_refused_client(transport: Transport) -> None:
     settings = DnsSettings(recursors=("127.0.0.1:5353",), recursion_networks=("10.0.0.0/8",))
     resolver = Resolver(HandmadeCatalog(), settings)
     for name, qtype in (("www.example.com", "A"), ("1.2.0.192.in-addr.arpa", "PTR")):
@@ -160,7 +160,7 @@ def test_who_is_served_does_not_get_the_answer_of_who_is_not(transport: Transpor
         assert isinstance(resolver.reply(packet, transport, "10.0.0.1"), Waiting)
 
 
-async def test_an_answer_that_is_larger_than_asked_for_is_cut() -> None:
+async def test_oversized_answer_is_truncated() -> None:
     async with passing_on(lambda query: [answer(query, 100)]) as (port, _):
         reply = await udp(port, question("www.example.com"))
         assert (reply.flags & dns.flags.TC, reply.answer) == (dns.flags.TC, [])
@@ -218,7 +218,7 @@ async def test_equal_questions_at_one_time_are_asked_once() -> None:
         assert len(server.asked) == 1
 
 
-async def test_who_gives_up_first_takes_the_answer_from_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_cancelled_lookup_does_not_affect_other_waiters(monkeypatch: pytest.MonkeyPatch) -> None:
     recursors, answered = Recursors(DnsSettings(recursors=("127.0.0.1:5353",))), asyncio.Event()
 
     async def ask(packet: bytes, question: bytes, over_tcp: bool) -> bytes:

@@ -99,7 +99,7 @@ async def test_servfail_while_nothing_was_ever_known() -> None:
         assert (await udp(port, question())).rcode() == dns.rcode.NXDOMAIN
 
 
-async def test_finished_answers_are_no_longer_given_when_views_are_too_old() -> None:
+async def test_cached_packets_expire_when_views_are_too_old() -> None:
     catalog = large(1)
     async with serving(catalog, DnsSettings(max_wait_ms=20)) as (_, port):
         for old in (False, True, False):
@@ -122,7 +122,7 @@ async def test_other_settings_count_at_once() -> None:
                 assert (records.ttl, len(records)) == (ttl_s, limit)
 
 
-async def test_those_who_wait_are_bounded() -> None:
+async def test_waiting_questions_are_bounded() -> None:
     catalog = Unreachable()
     names = [f"s{number}" for number in range(10)]
     catalog.unknown |= {ServiceHealth(name) for name in names}
@@ -259,7 +259,7 @@ def is_silent(client: socket.socket) -> bool:
     return not select.select([client], [], [], 0)[0]
 
 
-def test_each_reply_goes_to_its_sender_and_an_empty_one_to_nobody(side: Side) -> None:
+def test_each_reply_goes_to_its_sender_and_empty_replies_are_dropped(side: Side) -> None:
     clients = [side.ask(b"%02dquestion %d" % (number, number)) for number in range(6)]
     assert side.receive() == [b"question %d" % number for number in range(6)]
     assert side.datagrams.near(6) == [True] * 6

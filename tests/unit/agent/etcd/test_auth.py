@@ -77,7 +77,7 @@ async def test_a_second_password_of_an_earlier_version_ends_with_the_next_change
     assert [one.accessor for one in tokens.tokens] == ["second"]
 
 
-async def test_a_lease_from_before_access_control_is_for_whoever_may_write_its_keys(etcd: Etcd) -> None:
+async def test_lease_from_before_auth_is_usable_with_write_permission_on_its_keys(etcd: Etcd) -> None:
     await etcd.root()
     await etcd.call("RoleAdd", name="web")
     await etcd.call("RoleGrantPermission", name="web", perm={"key": b"app", "permType": 2})
@@ -104,7 +104,7 @@ async def test_passwords_go_along_into_another_cluster() -> None:
     await new.login("root", "r")
 
 
-async def test_nobody_waits_for_a_change_whose_caller_went_away(etcd: Etcd) -> None:
+async def test_change_whose_caller_disconnected_blocks_no_other(etcd: Etcd) -> None:
     await etcd.call("RoleAdd", name="web")
     await etcd.call("UserAdd", name="ann")
     for step in range(MAX_STEPS):
@@ -160,7 +160,7 @@ async def test_the_role_root_need_not_be_added_and_a_range_needs_no_first_key(et
     assert list((await etcd.call("RoleList", await etcd.login("root", "r"))).roles) == ["root", "web"]
 
 
-async def test_the_token_of_a_user_without_a_password_is_known_to_nobody(etcd: Etcd) -> None:
+async def test_token_of_a_user_without_a_password_is_not_guessable(etcd: Etcd) -> None:
     await etcd.root()
     await etcd.call("UserAdd", name="ann")
     await etcd.call("AuthEnable")
@@ -196,7 +196,7 @@ async def test_roles_may_have_any_name(etcd: Etcd, role: str) -> None:
     assert list((await etcd.call("RoleList")).roles) == [role]
 
 
-async def test_ranges_of_keys_that_are_no_text_can_be_granted(etcd: Etcd) -> None:
+async def test_binary_key_ranges_can_be_granted(etcd: Etcd) -> None:
     await etcd.call("RoleAdd", name="web")
     wanted = [(b"a\0b", b"b"), (b"\x80", b"\xc0")]
     for key, end in wanted:

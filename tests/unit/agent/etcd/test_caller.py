@@ -50,7 +50,7 @@ class _Idle:
         return ReadResult(1, HistoryInfo(enabled=True, revision=7))
 
 
-async def test_what_is_left_of_a_lost_reply_is_told() -> None:
+async def test_remaining_result_of_a_lost_reply_is_returned() -> None:
     """The write was sent again, and the servers tell only that it took effect."""
 
     class Repeated:
@@ -90,7 +90,7 @@ async def test_a_transaction_that_has_changed_nothing_runs_again_if_its_reply_wa
         await caller.change(Choice(compare, (), (Put("a", b"2"), ReadRange("a"))))
 
 
-async def test_the_first_response_of_an_agent_tells_where_the_keys_stand() -> None:
+async def test_first_response_of_an_agent_has_the_current_revision() -> None:
     """Clients follow the changes behind the revision that a new lease came with."""
     cluster = Backend(cast(Any, _Idle()), cast(Any, NoAuthorizers()))
     assert (await Caller(cluster, "").header()).revision == 7
@@ -108,7 +108,7 @@ async def test_invented_tokens_have_one_share_of_the_memory_together(etcd: Etcd)
     assert {kind for kind, _ in root} == {OF_TOKEN, OF_HOST}
 
 
-async def test_who_gives_up_a_lock_leaves_no_key_behind(etcd: Etcd) -> None:
+async def test_abandoned_lock_request_leaves_no_key(etcd: Etcd) -> None:
     """Also while the key is on its way."""
 
     lease = (await etcd.call("LeaseGrant", TTL=60)).ID

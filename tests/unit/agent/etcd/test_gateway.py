@@ -17,7 +17,7 @@ async def ask(etcd: Etcd, path: str, body: bytes) -> Reply:
     return await settled(gateway.answer(Incoming("POST", f"/v3/{path}".encode(), b"", body=body)))
 
 
-async def test_who_asks_too_often_is_refused_before_the_request_is_read(
+async def test_rate_limited_client_is_refused_before_the_request_is_read(
     etcd: Etcd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert (await ask(etcd, "kv/txn", b"unreadable")).status == 400

@@ -221,7 +221,7 @@ async def test_errors_have_their_code_and_text(client: Client) -> None:
 
 
 @pytest.mark.parametrize("headers", [{"content_type": "text/plain"}, {"origin": "https://elsewhere.example"}])
-async def test_what_is_no_grpc_is_answered_by_the_gateway(client: Client, headers: dict[str, str]) -> None:
+async def test_non_grpc_request_is_answered_by_the_gateway(client: Client, headers: dict[str, str]) -> None:
     """Web pages among them: it judges which may ask."""
     number = client.begin("echo?a=1", **headers)
     client.send(number, bytes(90_000))
@@ -238,7 +238,7 @@ async def test_a_body_that_is_too_large_for_the_gateway_is_refused(client: Clien
     assert not len(client.cluster.memory)
 
 
-async def test_a_streamed_answer_without_room_is_broken_off(client: Client) -> None:
+async def test_streamed_response_is_aborted_when_the_buffer_is_full(client: Client) -> None:
     client.reads = False
     client.cluster.memory.maximum = 100_000
 
@@ -271,7 +271,7 @@ async def test_an_answer_for_a_client_that_has_gone_takes_no_memory() -> None:
     assert not len(client.cluster.memory)
 
 
-async def test_clients_with_less_room_for_headers_are_answered(client: Client) -> None:
+async def test_clients_with_a_smaller_header_table_are_answered(client: Client) -> None:
     client.client.update_settings({SettingCodes.HEADER_TABLE_SIZE: 0})
     client.flush()
     number = client.call("echo", wire.PutRequest(value=b"1"))
@@ -296,7 +296,7 @@ async def test_what_can_not_be_read_is_refused(client: Client, begin: bytes, cod
     assert client.status(number)["grpc-status"] == code
 
 
-async def test_a_stream_goes_on_until_the_client_has_ended(client: Client) -> None:
+async def test_stream_continues_until_the_client_closes_it(client: Client) -> None:
     number = client.begin("count")
     for _ in range(2):
         client.send(number, framed(wire.PutRequest(lease=2)), end=False)
@@ -343,7 +343,7 @@ async def test_a_connection_that_breaks_the_protocol_ends() -> None:
         assert any(isinstance(event, ConnectionTerminated) for event in client.events), name
 
 
-async def test_headers_without_end_are_cut_off(client: Client) -> None:
+async def test_endless_headers_close_the_connection(client: Client) -> None:
     client.flush()
     client.server.data_received(b"\0\0\0\1\0\0\0\0\1")
     piece = b"\0\x10\0\x09\0\0\0\0\1" + bytes(0x1000)
@@ -377,7 +377,7 @@ async def test_what_has_come_of_requests_is_bounded_over_all_connections(client:
     assert not len(client.cluster.memory)
 
 
-async def test_replies_that_nobody_reads_are_bounded_too(client: Client) -> None:
+async def test_unread_replies_are_bounded(client: Client) -> None:
     client.reads = False
     client.call("echo", wire.PutRequest(value=bytes(400_000)))
     await client.wait(lambda: len(client.cluster.memory) > 700_000)
@@ -448,7 +448,7 @@ async def test_after_the_end_nothing_more_is_read(client: Client) -> None:
     assert not client.server._streams
 
 
-async def test_a_client_that_needs_a_leader_is_told_when_there_is_none(client: Client) -> None:
+async def test_require_leader_fails_without_a_leader(client: Client) -> None:
     leads, lost = True, asyncio.Event()
 
     async def answers() -> bool:
@@ -468,7 +468,7 @@ async def test_a_client_that_needs_a_leader_is_told_when_there_is_none(client: C
     assert not client.status(other)
 
 
-async def test_who_asks_too_often_is_refused_unless_by_management(client: Client) -> None:
+async def test_rate_limit_applies_except_to_management_tokens(client: Client) -> None:
     client.cluster.rates = Rates(1, client.cluster.authorizers.is_known_management, lambda: 0.0)
     numbers = [client.call("echo", wire.PutRequest(), token=token) for token in ("a", "a", "a", "root")]
     await client.wait(lambda: all(map(client.status, numbers)))

@@ -73,7 +73,7 @@ def test_a_list_must_be_one() -> None:
 
 
 @pytest.mark.parametrize("body", [b"\xff", b"{", b"[" * 100_000])
-def test_what_is_no_json_is_refused(body: bytes) -> None:
+def test_invalid_json_is_refused(body: bytes) -> None:
     with pytest.raises(JsonFormError):
         read_one("RangeRequest", body)
 

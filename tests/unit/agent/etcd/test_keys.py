@@ -36,7 +36,7 @@ def test_a_prefix_holds_the_keys_that_begin_so(prefix: str, key: str) -> None:
 
 
 @given(KEYS, KEYS)
-def test_a_prefix_that_is_no_text_holds_its_keys(prefix: bytes, rest: bytes) -> None:
+def test_binary_prefix_contains_its_keys(prefix: bytes, rest: bytes) -> None:
     if prefix == ALL:
         return
     first, end = range_of(prefix, prefix_end(prefix))
@@ -72,6 +72,6 @@ def test_a_lease_is_a_session_and_back(lease: int) -> None:
 @pytest.mark.parametrize(
     "rest", ["not-a-number", "", "0000-00000000000g", "0000-0000000000001", "٣000-000000000001", "-1"]
 )
-def test_a_session_that_looks_like_a_lease_is_none(rest: str) -> None:
+def test_session_that_resembles_a_lease_is_not_a_lease(rest: str) -> None:
     """One that another door has let in must not break lists for all."""
     assert lease_of(LEASE + rest) == 0

@@ -122,7 +122,7 @@ def test_a_transaction_shows_all_of_large_ranges_as_they_were_at_their_turn() ->
     world.close()
 
 
-def test_large_ranges_are_read_on_and_not_anew(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_ranges_continue_instead_of_restarting(monkeypatch: pytest.MonkeyPatch) -> None:
     """In each order, and with each limit: to sort a range once more for each page took a leader too long."""
     world, asked = World(), list[ReadRange]()
     world.done(RaiseFeatureLevel(world.term, 7))

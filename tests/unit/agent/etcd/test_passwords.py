@@ -26,7 +26,7 @@ def order(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     return order
 
 
-async def test_who_guesses_one_password_does_not_keep_others_from_logging_in(order: list[str]) -> None:
+async def test_guessing_one_password_does_not_block_other_logins(order: list[str]) -> None:
     known = Passwords()
     guesses = [asyncio.ensure_future(known.secret("s", "root", str(one))) for one in range(3 * MAX_OF_USER)]
     await asyncio.sleep(0)
@@ -40,7 +40,7 @@ async def test_who_guesses_one_password_does_not_keep_others_from_logging_in(ord
     assert await known.secret("s", "root", "more") == "more"
 
 
-async def test_who_guesses_many_names_keeps_no_other_host_from_logging_in(order: list[str]) -> None:
+async def test_guessing_many_names_does_not_block_logins_from_other_hosts(order: list[str]) -> None:
     known = Passwords()
     guesses = [asyncio.ensure_future(known.secret("s", f"u{one}", "x", "10.0.0.6")) for one in range(2 * MAX_OF_HOST)]
     await asyncio.sleep(0)
@@ -51,7 +51,7 @@ async def test_who_guesses_many_names_keeps_no_other_host_from_logging_in(order:
     assert not known._waiting
 
 
-async def test_who_goes_away_leaves_his_turn_to_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_disconnected_caller_yields_its_turn(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(passwords, "derived", lambda salt, user, password: password)
 
     known = Passwords()

@@ -27,7 +27,7 @@ from tests.support.ports import own_ports
 from tests.unit.agent.etcd.served import Etcd
 
 
-async def test_probes_tell_whether_there_is_a_leader(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_probes_report_whether_there_is_a_leader(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(health, "KEPT_S", 0)
     etcd = Etcd()
     probes = Probes(etcd.cluster, None)
@@ -57,7 +57,7 @@ async def test_a_leader_that_is_lost_for_some_time_ends_the_wait(monkeypatch: py
     await asyncio.wait_for(waiting[1], 60)
 
 
-async def test_who_begins_to_wait_when_the_last_other_gives_up_is_told_too(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_waiter_that_arrives_as_the_last_one_leaves_is_notified(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(health, "KEPT_S", 0)
     etcd = Etcd()
     first = asyncio.ensure_future(etcd.cluster.health.lost())

@@ -88,7 +88,7 @@ async def told(cluster: Backend, count: int, start: int = 1, **more: Any) -> lis
     return found
 
 
-async def test_a_page_is_told_at_once_but_for_a_revision_that_may_have_more() -> None:
+async def test_page_is_sent_at_once_except_for_a_possibly_incomplete_revision() -> None:
     """A client that goes on behind the revision of a response must have seen all of it."""
     for fragment in (False, True):
         cluster = Backend(cast(Any, History()), cast(Any, NoAuthorizers()))
@@ -138,7 +138,7 @@ async def test_filters_leave_out_a_type_of_events() -> None:
     assert await told(cluster, 3, filters=[1]) == [(5, ["a"]), (6, ["b", "c"])]
 
 
-async def test_who_begins_in_the_future_is_told_nothing_older() -> None:
+async def test_watch_from_a_future_revision_gets_no_older_events() -> None:
     """And does not ask again and again."""
     history = History()
     cluster = Backend(cast(Any, history), cast(Any, NoAuthorizers()))
@@ -188,7 +188,7 @@ async def test_concurrent_polls_are_limited(monkeypatch: pytest.MonkeyPatch) -> 
     assert [page.found.revision for page in await asyncio.gather(*polls)] == [6, 6]
 
 
-async def test_a_server_that_is_behind_takes_nothing_of_a_revision_away() -> None:
+async def test_lagging_server_does_not_drop_part_of_a_revision() -> None:
     """The position stays where it was, also inside of a revision."""
 
     class Behind(History):
@@ -219,7 +219,7 @@ async def test_a_watch_ends_when_another_cluster_answers() -> None:
 
 
 @pytest.mark.parametrize("error", [BusyError, OverShareError, NoLeaderError, NoAnswerError])
-async def test_a_watch_that_finds_no_room_or_no_leader_begins_later(
+async def test_watch_without_capacity_or_leader_starts_later(
     error: type[CoorddError], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Also when that takes longer than a request may. etcd refuses no watch then."""
@@ -298,7 +298,7 @@ async def test_a_shared_page_is_not_for_a_token_that_was_revoked_since() -> None
         await shared.next(body, "t", 1)
 
 
-async def test_an_idle_watch_is_told_its_position_as_often_as_the_settings_say() -> None:
+async def test_idle_watch_gets_progress_notifications_at_the_configured_interval() -> None:
     """Kubernetes' API server compares its caches with what the history still has."""
 
     class Idle(History):

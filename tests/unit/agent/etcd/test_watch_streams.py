@@ -115,7 +115,7 @@ async def test_no_response_gets_between_fragments(etcd: Etcd, monkeypatch: pytes
     assert [(response.watch_id, response.fragment) for response in responses] == expected
 
 
-async def test_cancel_does_not_cut_off_fragments(etcd: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_cancel_does_not_interrupt_fragments(etcd: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watch, "FRAGMENT_BYTES", 100)
     for number in range(12):
         await put(etcd, b"big/%d" % number, bytes(100))

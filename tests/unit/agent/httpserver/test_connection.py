@@ -203,7 +203,7 @@ async def test_a_trailer_that_ends_the_connection_leaves_no_request_refused(serv
     assert [one.path for one in echo.seen] == [b"/a"]
 
 
-async def test_what_stands_around_a_body_is_bounded(server: HttpServer, echo: Echo) -> None:
+async def test_body_framing_is_bounded(server: HttpServer, echo: Echo) -> None:
     head = request("/a", "PUT", "Transfer-Encoding: chunked")
     for endless in (b"0\r\nX: ", b"1;x="):
         assert (await talk(server, head, endless, *[b"a" * 8_000] * 3)).startswith(b"HTTP/1.1 431 ")
@@ -235,15 +235,13 @@ async def test_a_body_beyond_the_limit_is_refused(sent: list[bytes], monkeypatch
         assert not echo.seen
 
 
-async def test_who_asks_first_is_told_to_go_on(server: HttpServer) -> None:
+async def test_expect_header_gets_100_continue(server: HttpServer) -> None:
     received = await talk(server, request("/a", "PUT", "Expect: 100-continue", "Content-Length: 2"), b"ok")
     assert received.startswith(b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 200 OK")
 
 
 @pytest.mark.parametrize("first", ["/slow", "/later", "/quick"])
-async def test_who_asks_first_behind_another_request_is_told_in_its_turn(
-    server: HttpServer, echo: Echo, first: str
-) -> None:
+async def test_pipelined_expect_header_gets_100_continue_in_order(server: HttpServer, echo: Echo, first: str) -> None:
     reader, writer = await connect(server)
     asks = request("/a", "PUT", "Expect: 100-continue", "Content-Length: 2")
     writer.write(request(first, close=False) + asks)
@@ -270,12 +268,12 @@ async def test_who_asks_first_behind_another_request_is_told_in_its_turn(
     ],
     ids=["nonsense", "tls", "two lengths", "huge length", "long path", "endless header", "many headers"],
 )
-async def test_what_is_no_request_is_refused(server: HttpServer, echo: Echo, sent: bytes, status: int) -> None:
+async def test_malformed_request_is_refused(server: HttpServer, echo: Echo, sent: bytes, status: int) -> None:
     assert (await talk(server, sent)).startswith(b"HTTP/1.1 %d " % status)
     assert not echo.seen
 
 
-async def test_slow_clients_are_cut_off(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_slow_clients_are_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server_module, "LOOK_S", 0.01)
     monkeypatch.setattr(connection_module, "HEAD_S", 0.05)
     monkeypatch.setattr(connection_module, "BODY_S", 0.05)
@@ -286,7 +284,7 @@ async def test_slow_clients_are_cut_off(monkeypatch: pytest.MonkeyPatch) -> None
 
 @pytest.mark.parametrize("first", ["/slow", "/later", "/quick"])
 @pytest.mark.parametrize("part", [b"GET / HTTP/1.1\r\nHost:", request("/", "PUT", "Content-Length: 9") + b"some"])
-async def test_slow_clients_are_cut_off_also_behind_another_request(
+async def test_slow_pipelined_clients_are_disconnected(
     first: str, part: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(server_module, "LOOK_S", 0.01)
@@ -298,7 +296,7 @@ async def test_slow_clients_are_cut_off_also_behind_another_request(
         assert b"HTTP/1.1 408 " in await talk(server, request(first, close=False) + part)
 
 
-async def test_a_request_that_waits_has_time_also_when_others_follow(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_blocking_request_keeps_its_time_when_others_are_pipelined(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server_module, "LOOK_S", 0.01)
     monkeypatch.setattr(connection_module, "HEAD_S", 0.02)
     async with serving() as (server, echo):
@@ -376,7 +374,7 @@ async def test_all_are_answered_where_a_client_reads_slowly(
     writer.close()
 
 
-async def test_a_client_that_reads_nothing_is_cut_off(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_client_that_does_not_read_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server_module, "LOOK_S", 0.01)
     monkeypatch.setattr(connection_module, "WRITE_S", 0.05)
     async with serving() as (server, echo):
@@ -389,7 +387,7 @@ async def test_a_client_that_reads_nothing_is_cut_off(monkeypatch: pytest.Monkey
         writer.close()
 
 
-async def test_a_stream_goes_on_after_a_client_has_read_slowly_for_once(
+async def test_stream_continues_after_one_slow_read(
     server: HttpServer, echo: Echo, monkeypatch: pytest.MonkeyPatch
 ) -> None:
 
@@ -446,7 +444,7 @@ async def test_head_gets_no_body_and_an_old_client_no_chunks(server: HttpServer,
     assert received.endswith(b"\r\n\r\nonetwo")
 
 
-async def test_what_stands_behind_the_end_of_a_connection_does_not_run(server: HttpServer, echo: Echo) -> None:
+async def test_requests_after_connection_close_are_not_run(server: HttpServer, echo: Echo) -> None:
     echo.go.set()
     # A stream for a client of HTTP/1.0 ends with the connection, also if the client wanted to go on.
     old = b"%b /%b HTTP/1.0\r\nConnection: keep-alive\r\nContent-Length: 0\r\n\r\n"
@@ -456,7 +454,7 @@ async def test_what_stands_behind_the_end_of_a_connection_does_not_run(server: H
     assert [one.path for one in echo.seen] == [b"/stream"]
 
 
-async def test_an_old_client_is_told_that_its_connection_stays_open(server: HttpServer) -> None:
+async def test_http_1_0_client_gets_keep_alive_header(server: HttpServer) -> None:
     asked = b"GET /a HTTP/1.0\r\nConnection: %b\r\n\r\n"
     received = await talk(server, asked % b"keep-alive", asked % b"close")
     assert [line for line in received.split(b"\r\n") if line.startswith(b"Connection:")] == [
@@ -473,7 +471,7 @@ async def test_an_address_in_use_is_named() -> None:
             bind(f"127.0.0.1:{other.getsockname()[1]}")
 
 
-async def test_bodies_have_a_limit_together_and_give_their_room_back(server: HttpServer, echo: Echo) -> None:
+async def test_bodies_share_a_byte_budget_and_release_it(server: HttpServer, echo: Echo) -> None:
     server.memory.maximum = 2 * LIMIT
     first, second = await connect(server), await connect(server)
     first[1].write(request("/slow", "PUT", body=b"x" * LIMIT))
@@ -622,7 +620,7 @@ async def test_chunks_of_an_old_client_end_its_connection(server: HttpServer, ec
     assert [(one.path, one.body) for one in echo.seen] == [(b"/a", b"ab")]
 
 
-async def test_only_who_knows_of_it_is_told_to_go_on(server: HttpServer) -> None:
+async def test_only_http_1_1_clients_get_100_continue(server: HttpServer) -> None:
     asked = "Expect: 100-continue ", "Content-Length: 2"
     old = get("PUT /a HTTP/1.0", *asked) + b"ab"
     assert (await talk(server, old)).startswith(b"HTTP/1.1 200 ")

@@ -82,7 +82,7 @@ async def test_no_page_of_a_browser_gets_an_answer(served: Served) -> None:
         assert not [name for name in got.headers if name.startswith("access-control")]
 
 
-async def test_a_value_is_no_page(served: Served) -> None:
+async def test_value_is_not_served_as_html(served: Served) -> None:
     served.cluster.world.done(KvPut("a", b"<script>alert(1)</script>"))
     got = await served.get("/v1/kv/a?raw")
     assert got.headers["content-type"].startswith("text/plain")

@@ -156,7 +156,9 @@ async def test_after_a_reload_a_certificate_with_another_kind_of_key_is_shown(tm
 
 
 @pytest.mark.parametrize("more", [0, 2])
-async def test_who_says_nothing_has_a_place_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, more: int) -> None:
+async def test_silent_connection_counts_towards_the_limit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, more: int
+) -> None:
     """`more`: connections beyond the limit that may show a management token."""
     monkeypatch.setattr(server_module, "FOR_MANAGEMENT", more)
     monkeypatch.setattr(server_module, "LOOK_S", 0.01)
@@ -184,7 +186,7 @@ async def test_who_says_nothing_has_a_place_too(tmp_path: Path, monkeypatch: pyt
             writer.close()
 
 
-def test_a_certificate_that_expires_soon_is_told_of(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_certificate_that_expires_soon_is_reported(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     authority = create_authority(tmp_path, "ours", 400)
 
     def shown(name: str, days: int, client_ca: Path | None = None) -> TlsSettings:
@@ -236,7 +238,7 @@ async def test_the_log_is_reminded(
     reminder.cancel()
 
 
-async def test_the_page_tells_of_it(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_web_ui_reports_an_expiring_certificate(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     assert (await served.get("/ui/notices.json")).json == []
     for left_ms, notice in ((40 * 86_400_000, []), (0, ["a certificate of this agent's HTTPS has expired"])):
         monkeypatch.setattr(served.agent, "metrics", lambda left_ms=left_ms: {"certificate_expires_ms": left_ms})

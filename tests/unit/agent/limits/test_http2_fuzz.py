@@ -203,7 +203,7 @@ async def has_leader() -> bool:
 
 
 @pytest.mark.parametrize("seed", range(SEEDS))
-async def test_mutated_sessions_end_cleanly_or_go_on(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_mutated_sessions_close_cleanly_or_continue(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     random = Random(seed)
     for _ in range(10):
         link, sent, received, next_stream = Link(), b"", [], 1

@@ -61,7 +61,7 @@ def test_a_duration_is_read(text, nanoseconds):
         ("5mins", 'unknown unit "mins" in duration'),
     ],
 )
-def test_what_is_wrong_with_a_duration_is_told_as_go_does(text, fault):
+def test_duration_errors_are_worded_as_in_go(text, fault):
     with pytest.raises(JsonError) as refused:
         parse_duration(text)
     assert str(refused.value) == f'time: {fault} "{text}"'
@@ -132,7 +132,7 @@ def test_what_does_not_fit_is_an_error(body):
         ("[]", "array into Go value of type Some"),
     ],
 )
-def test_a_value_of_another_type_is_told_in_consul_s_words(body, fault):
+def test_type_errors_are_worded_as_in_consul(body, fault):
     class Some(Service, rename="pascal"):
         ports: dict[str, int] = {}
 
@@ -155,7 +155,7 @@ def test_a_value_of_another_type_is_told_in_consul_s_words(body, fault):
         ('{"ID": "\\x"}', "invalid character 'x' in string escape code"),
     ],
 )
-def test_what_is_no_json_is_told_in_consul_s_words(body, fault):
+def test_syntax_errors_are_worded_as_in_consul(body, fault):
     with pytest.raises(JsonError) as raised:
         decode(body.encode(), Service)
     assert str(raised.value) == fault
@@ -176,12 +176,12 @@ def test_a_strict_duration_is_text_or_a_number():
             decode(b'{"Wait": %s}' % given, Settings)
 
 
-def test_a_text_behind_the_document_and_a_fraction_of_a_nanosecond_are_ignored():
+def test_trailing_text_and_fractions_of_a_nanosecond_are_ignored():
     assert decode(b' {"id": "a"} x', Service) == Service("a")
     assert decode(b'{"Check": {"TTL": 1.5}}', Service) == Service(check=Check(ttl=1))
 
 
-def test_what_is_no_unicode_is_replaced():
+def test_invalid_unicode_is_replaced():
     class Strings(msgspec.Struct, rename="pascal"):
         name: str = ""
         meta: dict[str, list[str]] = {}
@@ -213,13 +213,13 @@ def test_a_document_of_very_many_values_is_refused_before_it_is_read(unit, monke
 
 
 @pytest.mark.parametrize("end", [b"", b"\\"])
-def test_a_text_without_an_end_is_looked_at_once(end):
+def test_unterminated_string_is_scanned_once(end):
     """Else each quote in it costs as much as the whole text: 33 kB took half a minute."""
     with pytest.raises(JsonError):
         decode(b'{"Name": "' + b'\\"' * 200_000 + b"," * 17_000 + end, Check)
 
 
-def test_commas_and_brackets_in_a_text_are_no_values():
+def test_commas_and_brackets_in_strings_are_not_counted_as_values():
     text = ",[{" * 10_000
     assert decode(msgspec.json.encode([text, text + '\\"']), list[str]) == [text, text + '\\"']
 

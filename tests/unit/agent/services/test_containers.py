@@ -232,7 +232,7 @@ def test_an_odd_row_leaves_the_others() -> None:
     assert list(faults) == ["number 0"]
 
 
-def test_a_container_that_has_not_changed_is_not_judged_again() -> None:
+def test_unchanged_container_is_not_validated_again() -> None:
     def listed(name: str) -> bytes:
         return json.dumps([row({"coordd.name": name}), row({"coordd.nmae": "x"}, Names=["/odd"])]).encode()
 
@@ -405,7 +405,7 @@ async def test_a_container_takes_over_nothing(engine: Engine, tmp_path: Path, ca
     assert f"container db is not registered: service {DB} is registered by {tmp_path}/db.toml already" in caplog.text
 
 
-async def test_what_is_wrong_is_told_once_and_keeps_nobody_out(
+async def test_invalid_container_is_logged_once_and_blocks_no_other(
     engine: Engine, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     agent = Agent(tmp_path)

@@ -32,7 +32,7 @@ def test_a_run_knows_those_before_it_until_the_catalog_knows_one(tmp_path: Path)
     assert started(tmp_path).new_run().before == (runs[-1].id,)
 
 
-def test_only_the_last_runs_are_told(tmp_path: Path) -> None:
+def test_only_the_last_runs_are_reported(tmp_path: Path) -> None:
     for _ in range(MAX_RUNS + 5):
         keeper = started(tmp_path)
         run = keeper.new_run()
@@ -40,7 +40,7 @@ def test_only_the_last_runs_are_told(tmp_path: Path) -> None:
     assert len(run.before) == MAX_RUNS
 
 
-def test_a_node_id_is_drawn_once_and_may_have_been_edited(tmp_path: Path) -> None:
+def test_node_id_is_generated_once_and_may_be_edited(tmp_path: Path) -> None:
     drawn = started(tmp_path).node_id()
     assert started(tmp_path).node_id() == drawn
     (tmp_path / "node-id").write_bytes(b"\xef\xbb\xbfmine\r\n")

@@ -90,7 +90,7 @@ def test_what_leaves_with_a_service() -> None:
         deregister(known, "x")
 
 
-def test_checks_by_themselves() -> None:
+def test_standalone_checks() -> None:
     known = add_check(NO_REGISTRATIONS, CheckSpec(id="disk", name="disk", ttl_ms=1000))
     assert known.checks["disk"].service_id == ""
     assert remove_check(known, "disk") == NO_REGISTRATIONS
@@ -234,7 +234,7 @@ def test_two_files_with_one_service() -> None:
     assert faults == {"b.toml": "service web is defined in a.toml too"}
 
 
-def test_a_files_check_may_belong_to_a_service_of_elsewhere() -> None:
+def test_check_in_a_file_may_belong_to_a_service_defined_separately() -> None:
     checks = FileContent("c.json", checks=(LocalCheck(CheckSpec(id="c", name="c", tcp="h:1"), "web"),))
     assert loaded(register(NO_REGISTRATIONS, WEB), checks).checks["c"].service_id == "web"
     changed, faults = apply_files(NO_REGISTRATIONS, [checks])

@@ -45,7 +45,7 @@ def test_a_known_result_stays_until_the_next_one() -> None:
     assert registry.checks["service:web:2"].status == "warning"
 
 
-def test_changes_are_told_once() -> None:
+def test_changes_are_reported_once() -> None:
     told: list[frozenset[str]] = []
     saved: list[bool] = []
     registry = Registry(told.append, saved.append)
@@ -60,7 +60,7 @@ def test_changes_are_told_once() -> None:
     assert saved == [True, False], "the first result is saved at once"
 
 
-def test_a_first_result_is_kept_also_if_it_is_what_the_check_began_with() -> None:
+def test_first_result_is_saved_even_if_it_equals_the_initial_status() -> None:
     saved: list[bool] = []
     registry = Registry(on_result=saved.append)
     put_service(registry, WEB, [TCP])
@@ -148,7 +148,7 @@ def many(known: Registrations) -> Registrations:
     return known
 
 
-async def test_each_change_of_a_service_is_one_line(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_each_change_of_a_service_is_logged_in_one_line(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     registrar = Registrar(Registry(), Persistence(tmp_path), None, Files([], {}))
     web = partial(register, definition=ServiceDefinition("web", "web"))
@@ -213,7 +213,7 @@ def test_only_what_is_critical_for_long_enough_is_due() -> None:
     assert services.due(1120.0) == {"s0": "service:s0", "s2": "service:s2"}
 
 
-def test_a_success_begins_the_time_anew() -> None:
+def test_success_restarts_the_timer() -> None:
     registry, services = watched(MINUTE)
     report(registry, services, "s0", "critical", 1000.0)
     report(registry, services, "s0", "passing", 1050.0)
@@ -223,7 +223,7 @@ def test_a_success_begins_the_time_anew() -> None:
     assert services.due(1111.0)
 
 
-async def test_the_service_is_deregistered_also_if_a_file_defines_it(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_service_is_deregistered_even_if_a_file_defines_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(of_registrar, "MIN_S", 0.05)
     monkeypatch.setattr(of_registrar, "LOOK_S", 0.01)
     registry, services = watched(1, 0)

@@ -120,7 +120,7 @@ def test_every_spelling_means_the_same(tmp_path: Path) -> None:
     assert all(one == found[0] for one in found)
 
 
-def test_lists_and_checks_by_themselves(tmp_path: Path) -> None:
+def test_lists_and_standalone_checks(tmp_path: Path) -> None:
     known, faults = load(
         tmp_path,
         services_json='{"services": [{"name": "a"}, {"name": "b", "check": {"tcp": "localhost:1", "interval": "5s"}}]}',
@@ -153,7 +153,7 @@ def test_files_differ_from_requests_as_in_consul(tmp_path: Path) -> None:
     assert faults == {"d.json": 'service: Service tagged address "lan_ipv4" must be a valid ipv4 address'}
 
 
-def test_a_list_with_one_value_stands_for_the_value(tmp_path: Path) -> None:
+def test_list_with_one_value_is_read_as_that_value(tmp_path: Path) -> None:
     """Programs that make JSON of HCL write objects so, and Consul's documentation has such examples."""
     known, faults = load(
         tmp_path,

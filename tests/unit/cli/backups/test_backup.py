@@ -98,7 +98,7 @@ def test_one_prefix_comes_back_and_the_rest_stays(
     run("backup", "restore", file, "--dry-run", status=2)
 
 
-def test_what_somebody_changes_meanwhile_is_not_written_over(server: SmallCluster, environment: Environment) -> None:
+def test_concurrent_change_is_not_overwritten(server: SmallCluster, environment: Environment) -> None:
     from coordd_cli.backups.prefix import compare, put_back
     from coordd_cli.connect import Link
 
@@ -297,9 +297,7 @@ def test_keys_as_http_answers_them(server: SmallCluster, environment: Environmen
         (" \n", "is empty"),
     ],
 )
-def test_an_entry_that_is_no_key_with_its_value_empties_none(
-    server: SmallCluster, environment: Environment, text: str, told: str
-) -> None:
+def test_malformed_entry_empties_no_key(server: SmallCluster, environment: Environment, text: str, told: str) -> None:
     run = _Runner(server, environment)
     run("kv", "put", "url", "http://db")
     assert told in run("kv", "import", "-", stdin=text.encode(), status=1)

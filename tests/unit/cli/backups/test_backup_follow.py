@@ -68,7 +68,7 @@ def test_back_to_a_moment_between_two_writes(server: SmallCluster, environment: 
     assert run("kv", "get", "a") == "third"
 
 
-def test_the_log_goes_on_after_a_kill_and_beside_each_new_backup(
+def test_log_continues_after_a_kill_and_with_each_new_backup(
     server: SmallCluster, environment: Environment, tmp_path: Path
 ) -> None:
     run = runner(server, environment)
@@ -122,7 +122,7 @@ def test_damaged_and_removed_backups_do_not_end_it(
         wait_for(lambda: list(tmp_path.glob("state-*.log")), "another backup with a log")
 
 
-def test_who_may_not_follow_is_told(server: SmallCluster, environment: Environment, tmp_path: Path) -> None:
+def test_follow_without_permission_fails(server: SmallCluster, environment: Environment, tmp_path: Path) -> None:
     run = runner(server, environment)
     run("kv", "put", "a", "1")
     server.errors[FollowLog] = Error("denied", "acl:write is needed")
@@ -131,7 +131,7 @@ def test_who_may_not_follow_is_told(server: SmallCluster, environment: Environme
         assert "make it first: install -d" in run("backup", *command, str(tmp_path / "none"), status=1)
 
 
-def test_each_of_two_clusters_in_one_folder_has_its_own_backups(
+def test_two_clusters_in_one_directory_keep_separate_backups(
     server: SmallCluster, environment: Environment, tmp_path: Path
 ) -> None:
     """Both have one name, as after a cluster was founded anew."""

@@ -346,7 +346,7 @@ def test_random_layouts_give_the_times_that_go_gives() -> None:
         ('{{ service "web?ns=a" }}', "is no service"),
     ],
 )
-def test_a_wrong_template_is_told_with_its_line(template: str, reason: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_template_error_names_its_line(template: str, reason: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(go_evaluation, "_MAX_STEPS", 100)
     with pytest.raises(Exception, match=reason) as error:
         text_of(template)

@@ -69,7 +69,7 @@ def test_the_table_names_settings_that_exist_and_is_that_of_the_manual() -> None
     )
 
 
-def test_a_teams_folder_becomes_files_that_server_and_agent_read(run: Run, tmp_path: Path) -> None:
+def test_consul_config_directory_becomes_valid_server_and_agent_files(run: Run, tmp_path: Path) -> None:
     report = run(*DIRECTORIES, "--out", str(tmp_path), "--encoding", "cp1252")
     server, agent = load(ServerSettings, tmp_path / "server.toml"), load(AgentSettings, tmp_path / "agent.toml")
     assert (server.name, server.cluster_name, server.log_level, server.bootstrap) == ("shop-1", "fra1", "warning", True)
@@ -96,7 +96,7 @@ def test_a_teams_folder_becomes_files_that_server_and_agent_read(run: Run, tmp_p
     assert all(one["note"] for one in report["settings"] if one["part"] == MISSING)
 
 
-def test_programs_next_door_get_the_local_address_after_the_import() -> None:
+def test_local_programs_get_the_local_address_after_the_import() -> None:
     """Consul's `translate_wan_addrs` counts only for other datacenters, `dns.wan_addresses` for the agent's own, too."""
     given = {"translate_wan_addrs": True, "advertise_addr": "10.1.0.9", "advertise_addr_wan": "203.0.113.9"}
     found = converted(given)
@@ -130,7 +130,7 @@ def test_a_dry_run_writes_nothing_and_says_what_would_leave_dns(run: Run, tmp_pa
     assert run(str(tmp_path), "--out", str(out), "--dry-run", "--server", SERVER)["leaves_dns"] == []
 
 
-def test_what_the_agent_would_refuse_is_told_before_it_is_started(run: Run, tmp_path: Path) -> None:
+def test_settings_that_the_agent_would_refuse_are_reported_before_it_starts(run: Run, tmp_path: Path) -> None:
     (tmp_path / "web.json").write_text('{"service": {"name": "web", "port": "8080"}}')
     (tmp_path / "tls.hcl").write_text('ports { https = 8501 }\ntls { https { cert_file = "/no/such.pem" } }')
     options = ("--out", str(tmp_path / "out"), "--dry-run", "--server", SERVER)
@@ -196,7 +196,7 @@ def test_a_client_of_consul_gets_an_agent_alone_and_a_further_server_joins(tmp_p
     assert "bootstrap" not in server
 
 
-def test_values_that_do_not_fit_are_told_and_others_go_on() -> None:
+def test_invalid_values_are_reported_and_the_others_imported() -> None:
     found = converted(
         {
             "dns_config": {"udp_answer_limit": 50, "node_ttl": "soon", "only_passing": "true"},
@@ -214,7 +214,7 @@ def test_values_that_do_not_fit_are_told_and_others_go_on() -> None:
     assert told["dns_config.udp_answer_limit"][0] == DIFFERS
 
 
-def test_a_service_that_two_files_define_is_told_with_their_names(run: Run, tmp_path: Path) -> None:
+def test_service_defined_in_two_files_is_reported_with_their_names(run: Run, tmp_path: Path) -> None:
     (tmp_path / "a.json").write_text('{"server": true, "bind_addr": "10.0.0.5"}')
     for name in ("b.json", "c.json"):
         (tmp_path / name).write_text('{"service": {"name": "web"}}')
@@ -263,7 +263,7 @@ def test_what_a_shell_ran_for_a_watch_is_run_by_one() -> None:
     ]
 
 
-def test_a_port_that_the_unit_may_not_take_is_told() -> None:
+def test_port_that_the_unit_may_not_bind_is_reported() -> None:
     told = [one for one in converted({"ports": {"dns": 53}}).remarks if "CAP_NET_BIND_SERVICE" in one.note]
     assert [(one.part, one.setting) for one in told] == [(DIFFERS, "ports.dns")]
 
@@ -335,7 +335,7 @@ def test_what_consul_keeps_closed_stays_closed(settings: dict[str, Any]) -> None
         assert converted({"client_addr": client_addr, **settings}).agent["http"] == {"address": ""}
 
 
-def test_a_folder_of_authorities_becomes_a_file(run: Run, tmp_path: Path) -> None:
+def test_ca_directory_becomes_a_file(run: Run, tmp_path: Path) -> None:
     directory = tmp_path / "ca"
     directory.mkdir()
     for name in ("b", "a"):
@@ -349,7 +349,7 @@ def test_a_folder_of_authorities_becomes_a_file(run: Run, tmp_path: Path) -> Non
     assert converted(given).agent["http"]["tls"]["client_ca_file"] == "client-ca.pem"
 
 
-def test_a_host_whose_address_can_not_be_found_is_told_what_to_say(environment: dict[str, str], tmp_path: Path) -> None:
+def test_host_without_a_detectable_address_gets_advice(environment: dict[str, str], tmp_path: Path) -> None:
     (tmp_path / "a.json").write_text('{"server": true, "bind_addr": "no.address"}')
     done = coordctl(
         "import", "consul", str(tmp_path), "--out", str(tmp_path), "--address", "10.0.0.7", environment=environment
@@ -471,7 +471,7 @@ def test_what_belongs_to_peers_is_left_to_them() -> None:
     assert (list(nodes), state.left) == (["own"], {"records of peers": 1})
 
 
-def test_the_rights_of_the_old_tokens_tell_which_services_would_leave_dns(run: Run, tmp_path: Path) -> None:
+def test_old_token_permissions_show_which_services_would_leave_dns(run: Run, tmp_path: Path) -> None:
     (tmp_path / "a.json").write_text(
         json.dumps(
             {
@@ -488,7 +488,7 @@ def test_the_rights_of_the_old_tokens_tell_which_services_would_leave_dns(run: R
     assert "may not register the node h1" in found[0]["reason"]
 
 
-def test_a_file_that_is_no_snapshot_or_a_damaged_one_is_refused(tmp_path: Path) -> None:
+def test_invalid_or_damaged_snapshot_is_refused(tmp_path: Path) -> None:
     (tmp_path / "no").write_text("x")
     with pytest.raises(ConfigError, match="can't be read as a file of `consul snapshot save`"):
         from_file(tmp_path / "no")
@@ -525,7 +525,7 @@ def test_what_can_not_be_taken_over_is_named_with_its_reason() -> None:
     assert all(reasons)
 
 
-def test_a_query_goes_on_to_fail_over_to_the_datacenters_of_its_targets() -> None:
+def test_query_still_fails_over_to_the_datacenters_of_its_targets() -> None:
     def query(*targets: dict[str, str]) -> dict[str, Any]:
         return {"ID": "q", "Name": "q", "Service": {"Service": "web", "Failover": {"Targets": [*targets]}}}
 

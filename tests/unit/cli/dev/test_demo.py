@@ -47,7 +47,7 @@ def test_a_play_in_which_all_goes_well(capsys: pytest.CaptureFixture[str]) -> No
     assert document["steps"][0]["commands"] == ["echo 'two words'"]
 
 
-def test_an_unmet_expectation_fails_but_the_play_goes_on(capsys: pytest.CaptureFixture[str]) -> None:
+def test_unmet_expectation_fails_but_the_demo_continues(capsys: pytest.CaptureFixture[str]) -> None:
     document = run(capsys, [step("a", bad), step("b", good)])
     assert document["steps"][0]["expected"] == "all is well"
     assert [one["status"] for one in document["steps"]] == ["failed", "ok"]

@@ -110,7 +110,7 @@ def test_a_server_that_dies_ends_it_with_its_last_words(environment: dict[str, s
     ("domain", "host", "node"),
     [("consul", "build-7", "build-7"), ("consul", "build_7", "dev"), ("coord", "build-7", "dev")],
 )
-def test_the_node_has_the_hosts_name_for_those_who_leave_consul(
+def test_node_has_the_host_name_for_users_coming_from_consul(
     domain: str, host: str, node: str, short_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(socket, "gethostname", lambda: host)

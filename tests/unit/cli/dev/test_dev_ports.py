@@ -43,9 +43,7 @@ def test_all_its_ports_can_be_chosen(environment: dict[str, str], short_folder: 
             assert connected.kv_put("hello", b"world").ok
 
 
-def test_a_folder_in_which_somebody_typed_acl_bootstrap_can_be_used_again(
-    environment: dict[str, str], short_folder: Path
-) -> None:
+def test_data_dir_with_bootstrapped_acls_can_be_reused(environment: dict[str, str], short_folder: Path) -> None:
     options = dev_ports()
     with dev(environment, short_folder, *options) as where:
         done = coordctl("--server", where["server"], "acl", "bootstrap", "-o", "json", environment=environment)
@@ -58,7 +56,7 @@ def test_a_folder_in_which_somebody_typed_acl_bootstrap_can_be_used_again(
         pass
 
 
-def test_the_cluster_of_a_folder_keeps_its_ports(short_folder: Path) -> None:
+def test_cluster_in_a_data_dir_keeps_its_ports(short_folder: Path) -> None:
     options = dev_cluster.DevOptions(1, 2, raft_port=3, client_port=4)
     place = dev_cluster._place(short_folder, options)
     dev_cluster._configure_server(place, options)

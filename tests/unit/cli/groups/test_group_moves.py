@@ -152,7 +152,7 @@ def test_keys_of_a_session_stay_and_can_move_later() -> None:
     place.require("metrics")
 
 
-def test_a_group_is_not_asked_as_if_it_were_the_first_cluster() -> None:
+def test_group_is_not_addressed_as_the_root_cluster() -> None:
     place = Place()
     place.worlds["main"] = place.worlds["metrics"]
     with pytest.raises(ConflictError, match="is a group of main"):
@@ -187,7 +187,7 @@ def test_a_wait_says_what_it_waits_for_and_ends(monkeypatch: pytest.MonkeyPatch)
         WAYS["metrics"](place.clusters())
 
 
-def test_keys_that_are_written_faster_than_copied_stay(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_keys_that_are_written_faster_than_mirrored_stay(monkeypatch: pytest.MonkeyPatch) -> None:
     place = Place()
     late = replace(copy_of(place), whole=True, heard_at=2, current_at=1)
     monkeypatch.setattr(moves, "PATIENCE_SECONDS", 0.05)
@@ -202,7 +202,7 @@ def copy_of(place: Place) -> CopyInfo:
     return info(place.worlds["metrics"], P)
 
 
-def test_a_wait_goes_on_while_there_is_progress() -> None:
+def test_wait_continues_while_there_is_progress() -> None:
     strings = ["a", "a", "b", "b", "c", ""]
     wait(cast(Any, None), lambda: strings.pop(0), 10.0)
     assert not strings

@@ -31,7 +31,7 @@ def test_maintenance_by_consuls_flags(agent: SmallCluster, environment: Environm
         assert coordctl(*agent.option, "maint", *wrong.split(), environment=environment).returncode == 2
 
 
-def test_reload_names_each_wrong_file_in_a_line(agent: SmallCluster, environment: Environment) -> None:
+def test_reload_names_each_invalid_file_on_its_own_line(agent: SmallCluster, environment: Environment) -> None:
     agent.replies = {Reload: Ok(), Leave: Ok()}
     for name in ("reload", "leave"):
         assert coordctl(*agent.option, name, environment=environment).returncode == 0
@@ -41,7 +41,7 @@ def test_reload_names_each_wrong_file_in_a_line(agent: SmallCluster, environment
     assert done.stderr == "not reloaded: a.toml: empty\ncoordctl: not reloaded: b.toml: empty\n"
 
 
-def test_monitor_prints_what_is_logged_and_goes_on_from_there(agent: SmallCluster, environment: Environment) -> None:
+def test_monitor_prints_the_log_and_resumes_from_there(agent: SmallCluster, environment: Environment) -> None:
     agent.replies = {ReadLog: Ok(5, "one\x1b[31m\ntwo")}
     command = [sys.executable, "-m", "coordd_cli.main", *agent.option, "monitor", "-log-level=warn"]
     with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True) as process:

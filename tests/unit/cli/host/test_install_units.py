@@ -45,7 +45,7 @@ def modes(directory: Path) -> dict[str, int]:
     return {path.name: path.stat().st_mode & 0o777 for path in directory.iterdir()}
 
 
-def test_what_a_closed_folder_has_protected_is_closed_before_the_folder_opens(tmp_path: Path) -> None:
+def test_files_are_restricted_before_their_private_directory_is_opened(tmp_path: Path) -> None:
     directory = tmp_path / "etc/coordd"
     directory.mkdir(parents=True)
     for name, mode in {"agent.toml": 0o644, "server.key": 0o600, "tool": 0o755}.items():
@@ -59,7 +59,7 @@ def test_what_a_closed_folder_has_protected_is_closed_before_the_folder_opens(tm
     assert "server.key" not in told
 
 
-def test_in_an_open_folder_modes_stay(tmp_path: Path) -> None:
+def test_modes_stay_in_an_open_directory(tmp_path: Path) -> None:
     directory = tmp_path / "etc/coordd"
     directory.mkdir(parents=True, mode=0o755)
     (directory / "coordctl.toml").touch(mode=0o644)

@@ -73,7 +73,7 @@ def test_the_log_of_a_running_server(cluster: ServerCluster) -> None:
     assert "key='k/00'" in rows[0]["text"]
 
 
-def test_a_copy_in_a_folder_that_may_only_be_read(cluster: ServerCluster, tmp_path: Path) -> None:
+def test_copy_in_a_read_only_directory(cluster: ServerCluster, tmp_path: Path) -> None:
     server = cluster.servers[0]
     (state,) = server.data.glob("state-*.db")
     with cluster.client(token=SECRET, timeout=PATIENCE) as client:
@@ -121,7 +121,7 @@ def test_secrets_are_not_in_the_log(cluster: ServerCluster) -> None:
     assert not re.search(r"\d{15}", shown), "identity of a client"
 
 
-def test_every_column_that_may_hold_a_secret_was_judged() -> None:
+def test_every_column_that_may_hold_a_secret_is_classified() -> None:
     machine = Machine.open(":memory:")
     names = {
         (table.name, column)

@@ -24,7 +24,7 @@ def folder(tmp_path: Path) -> Path:
     return directory
 
 
-def test_a_folder_of_settings_and_definitions(folder: Path, environment: Environment) -> None:
+def test_directory_of_settings_and_definitions(folder: Path, environment: Environment) -> None:
     def run(*paths: Path, status: int = 0) -> str:
         done = coordctl("validate", *map(str, paths), environment=environment)
         assert done.returncode == status, done
@@ -66,7 +66,7 @@ def test_a_servers_file_is_known_by_what_it_holds(folder: Path, environment: Env
     )
 
 
-def test_all_faults_of_a_servers_file_are_told_and_files_can_be_passed_over(environment: Environment) -> None:
+def test_all_errors_of_a_server_file_are_reported_and_files_can_be_skipped(environment: Environment) -> None:
     """On a laptop and in CI there is no key file."""
     file = Path(__file__).parents[4] / "configs" / "server.toml"
     done = coordctl("validate", str(file), environment=environment)

@@ -124,7 +124,7 @@ def test_options_of_the_command_are_its_own(server: SmallCluster, environment: E
         "elect a --value b echo --timeout 30 a -- -x",
     ],
 )
-def test_options_behind_the_program_are_its_own(server: SmallCluster, environment: Environment, line: str) -> None:
+def test_options_after_the_program_belong_to_it(server: SmallCluster, environment: Environment, line: str) -> None:
     done = coordctl(*server.option, *line.split(), environment=environment)
     assert done.stdout == "--timeout 30 a -- -x\n", done.stderr
 
@@ -155,7 +155,7 @@ def test_the_next_in_the_queue_is_granted(start: Start) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1])
-def test_signals_go_on_to_the_command_and_its_children(start: Start, number: signal.Signals) -> None:
+def test_signals_are_forwarded_to_the_command_and_its_children(start: Start, number: signal.Signals) -> None:
     # Short sleeps: a signal that comes right before `signal.pause` begins would not end it.
     script = (
         "import signal, sys, time\nsignal.signal(int(sys.argv[1]), lambda *a: sys.exit(9))\nprint('up', flush=True)\n"
@@ -205,7 +205,7 @@ def test_the_command_is_ended_before_the_ttl_runs_out(
     assert "ended: no renewal was answered in time" in errors
 
 
-def test_a_deaf_command_is_killed(server: SmallCluster, start: Start) -> None:
+def test_command_that_ignores_sigterm_is_killed(server: SmallCluster, start: Start) -> None:
     process = start("a", "--ttl", "12s", "--", "sh", "-c", "trap '' TERM; echo $$; while :; do sleep 0.05; done")
     pid = int(first_line(process))
     wait_for(lambda: any(isinstance(body, RenewSession) for body in server.seen))
@@ -289,7 +289,7 @@ def test_a_signal_ends_what_the_command_has_started_too(
     assert not locks(server, environment).get("a")
 
 
-def test_what_goes_on_in_ever_new_processes_is_ended_too(
+def test_repeatedly_forking_command_is_killed_too(
     server: SmallCluster, environment: Environment, start: Start, tmp_path: Path
 ) -> None:
     """Each starts its successor and ends."""

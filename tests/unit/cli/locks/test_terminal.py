@@ -37,7 +37,7 @@ class Terminal:
         self._seen = self._seen[self._seen.rindex(word) + len(word) :]
 
 
-def test_what_a_shell_leaves_behind_can_be_interrupted(server: SmallCluster, environment: dict[str, str]) -> None:
+def test_processes_left_by_a_shell_can_be_interrupted(server: SmallCluster, environment: dict[str, str]) -> None:
     """An interactive shell gives the terminal to a group of its own, and keeps its jobs in others."""
     command = [sys.executable, "-m", "coordd_cli.main", *server.option, "lock", "a", "--"]
     pid, descriptor = pty.fork()
@@ -59,7 +59,7 @@ def test_what_a_shell_leaves_behind_can_be_interrupted(server: SmallCluster, env
         os.close(descriptor)
 
 
-def test_who_waits_at_a_terminal_is_told_for_what(server: SmallCluster, environment: dict[str, str]) -> None:
+def test_waiter_at_a_terminal_sees_what_it_waits_for(server: SmallCluster, environment: dict[str, str]) -> None:
     command = [sys.executable, "-m", "coordd_cli.main", *server.option, "lock", "a", "--"]
     with subprocess.Popen(
         [*command, "sh", "-c", "echo held; read line"], env=environment, stdin=-1, stdout=-1

@@ -36,7 +36,7 @@ def going_on(
 
 
 @pytest.mark.needs("mounts")
-def test_a_template_goes_on_without_agent_space_and_command(environment: dict[str, str], tmp_path: Path) -> None:
+def test_template_survives_missing_agent_disk_space_and_command(environment: dict[str, str], tmp_path: Path) -> None:
     source, script, ran = tmp_path / "in.j2", tmp_path / "later", tmp_path / "ran"
     source.write_text("text")
     with small_disk(tmp_path / "disk", 1) as disk:
@@ -128,7 +128,9 @@ def test_a_watch_reads_its_token_again_on_sighup(
         wait_for(lambda: "not-a-token" in server.tokens, "the new token")
 
 
-def test_what_the_token_hides_is_no_secret(server: SmallCluster, environment: dict[str, str], tmp_path: Path) -> None:
+def test_rows_hidden_by_the_token_are_reported(
+    server: SmallCluster, environment: dict[str, str], tmp_path: Path
+) -> None:
     """A file without it looks as if it were not there."""
     server.seed(KvPut("app/a", b"1"))
     server.seed(AclBootstrap("root", bytes(32)))
@@ -151,7 +153,7 @@ def test_what_the_token_hides_is_no_secret(server: SmallCluster, environment: di
         ('{% for one in keys("app/") %}{{ one.name }}{% endfor %}', "a", "the keys below 'app/'"),
     ],
 )
-def test_a_token_without_rights_empties_no_file_at_a_new_start(
+def test_token_without_permissions_empties_no_file_after_a_restart(
     server: SmallCluster, environment: dict[str, str], tmp_path: Path, text: str, content: str, hidden: str
 ) -> None:
     """Nothing is known then of what the token could read before."""
@@ -167,7 +169,7 @@ def test_a_token_without_rights_empties_no_file_at_a_new_start(
     assert f"may not read all of {hidden}, so" in done.stderr
 
 
-def test_a_token_without_rights_removes_nothing(
+def test_token_without_permissions_removes_nothing(
     server: SmallCluster, environment: dict[str, str], tmp_path: Path
 ) -> None:
     server.seed(Register("n1", "10.0.0.1", services=(ServiceDefinition("web", "web"),)))
@@ -181,7 +183,7 @@ def test_a_token_without_rights_removes_nothing(
         assert (tmp_path / "out").read_text() == ""
 
 
-def test_who_closes_the_terminal_ends_a_template(
+def test_closing_the_terminal_stops_a_template(
     server: SmallCluster, environment: dict[str, str], tmp_path: Path
 ) -> None:
     (tmp_path / "in.j2").write_text("text")
@@ -195,9 +197,7 @@ def test_who_closes_the_terminal_ends_a_template(
     wait_for(lambda: os.waitpid(pid, os.WNOHANG)[0] == pid, "the end")
 
 
-def test_the_command_of_consul_template_is_told_where_it_stands_here(
-    environment: dict[str, str], tmp_path: Path
-) -> None:
+def test_consul_template_command_syntax_gets_a_hint(environment: dict[str, str], tmp_path: Path) -> None:
     (tmp_path / "in.ctmpl").write_text("text")
     done = coordctl("template", f"{tmp_path}/in.ctmpl:/x/out:nginx -s reload", environment=environment)
     assert done.returncode == 2
@@ -225,7 +225,7 @@ def test_a_command_that_failed_is_due_at_the_next_start(
     assert sorted(path.name for path in tmp_path.iterdir() if "out" in path.name) == ["out"]
 
 
-def test_a_file_that_can_not_be_written_is_told_before_anything_is_done(
+def test_unwritable_file_is_reported_before_anything_is_done(
     server: SmallCluster, environment: dict[str, str], tmp_path: Path
 ) -> None:
     (tmp_path / "file").touch()

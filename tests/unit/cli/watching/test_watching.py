@@ -60,7 +60,7 @@ def test_a_difference_names_what_came_changed_and_went() -> None:
     assert difference(fingerprints(now), now) == []
 
 
-def test_the_output_of_a_check_is_no_change() -> None:
+def test_check_output_is_not_a_change() -> None:
     def results(status: str, output: str) -> list[q.QueryResult]:
         entry = instance("web", "a", status)
         check = replace(entry.checks[0], check=replace(entry.checks[0].check, output=output))
@@ -111,7 +111,7 @@ def test_a_template_has_services_keys_and_nodes(render) -> None:
     assert q.KvList("app/") in done.queries
 
 
-def test_changes_from_the_history_are_told_as_differences_are() -> None:
+def test_history_changes_are_reported_like_differences() -> None:
     new, old = KvPair("a", b"1", 0, 7, 7, 0, 1), KvPair("a/b", b"2", 0, 5, 7, 0, 3)
     gone = KvEvent(7, KvPair("c", b"", 0, 0, 7, 0, 0), deleted=True)
     events = [KvEvent(7, new), KvEvent(7, old), gone]
@@ -124,7 +124,7 @@ def test_changes_from_the_history_are_told_as_differences_are() -> None:
     assert changes_of(events, "a") == [Change("added", "a", key_document(new))]
 
 
-def test_the_page_lists_what_a_template_can_call() -> None:
+def test_docs_list_the_template_functions() -> None:
     page = (Path(__file__).parents[4] / "docs" / "watches.md").read_text(encoding="utf-8")
     _, _, table = page.partition("| In a template |")
     assert set(re.findall(r"`(\w+)\(", table)) == set(_Functions(KNOWN.get).table())
@@ -160,7 +160,7 @@ def test_why_a_template_has_no_text(render, text: str, reason: str) -> None:
     assert done.fault.endswith(f"template.j2 can't be rendered: {reason}")
 
 
-def test_a_wrong_template_is_named_with_its_line(tmp_path: Path, render) -> None:
+def test_template_error_names_its_line(tmp_path: Path, render) -> None:
     with pytest.raises(ConfigError, match=r"template\.j2, line 2: "):
         render("fine\n{% for %}")
     (tmp_path / "old.ctmpl").write_text("{{ range services }}")
@@ -184,7 +184,7 @@ def test_a_template_is_read_however_it_was_saved(tmp_path: Path, encoding: str) 
         assert ConsulTemplate(consul, str).render(KNOWN.get).text == "ü\n"
 
 
-def test_a_template_in_a_code_page_is_refused_with_its_line(tmp_path: Path) -> None:
+def test_template_in_a_legacy_encoding_is_refused_with_its_line(tmp_path: Path) -> None:
     for name, read in (("in.j2", Template), ("in.ctmpl", lambda path: ConsulTemplate(path, str))):
         (tmp_path / name).write_bytes(b"a\n\xe9")
         with pytest.raises(ConfigError, match=r"line 2 has the byte 0xe9; save the file as UTF-8"):

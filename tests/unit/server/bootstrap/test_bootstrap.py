@@ -25,7 +25,7 @@ def advice(directory: Path, *members: Member, cluster_id: str = "", join: bool =
     return next_step(given, sid("s1"), key("s1"), cluster_id, members)
 
 
-def test_an_operator_is_told_what_fits_the_cluster(tmp_path: Path) -> None:
+def test_operator_gets_advice_that_fits_the_cluster(tmp_path: Path) -> None:
     earlier = structs.replace(member(sid("s1")), id=make_server_id("s1", "f" * 32))
     remote = structs.replace(earlier, raft_address="10.0.0.9:8310")
     two = member(sid("s2"))
@@ -48,7 +48,7 @@ def test_an_operator_is_told_what_fits_the_cluster(tmp_path: Path) -> None:
     assert "if there are no other servers" in advice(tmp_path, cluster_id="c1")
 
 
-def test_who_shares_the_secret_hears_the_leaders_reason_and_waits_for_it(tmp_path: Path) -> None:
+def test_server_with_the_secret_waits_for_the_leaders_reason(tmp_path: Path) -> None:
     given = settings(tmp_path, join=("s1", "s2"), secret="0")
 
     def told(answer: str | None) -> str:
@@ -59,7 +59,7 @@ def test_who_shares_the_secret_hears_the_leaders_reason_and_waits_for_it(tmp_pat
     assert "add-peer s1" in told("")
 
 
-def test_a_founding_server_is_told_whom_it_waits_for(tmp_path: Path) -> None:
+def test_bootstrapping_server_logs_which_servers_it_waits_for(tmp_path: Path) -> None:
     assert advice(tmp_path, expect=3).endswith("as soon as it has met s2, s3")
     assert "add-peer s1" in advice(tmp_path, member(sid("s2")), expect=3)
 
@@ -81,14 +81,14 @@ def test_an_older_version_has_left_no_record_but_the_first_entry(tmp_path: Path)
     assert bootstrap_record(tmp_path, ME, recovered((1, BOOTSTRAPPED))) == record
 
 
-def test_a_damaged_record_matters_only_while_there_is_no_cluster(tmp_path: Path) -> None:
+def test_damaged_record_matters_only_before_bootstrap(tmp_path: Path) -> None:
     (tmp_path / "founding.json").write_text("{}")
     with pytest.raises(DamagedError):
         bootstrap_record(tmp_path, ME, recovered())
     assert bootstrap_record(tmp_path, ME, recovered((5, BOOTSTRAPPED))) == BootstrapRecord()
 
 
-def test_a_cluster_that_was_founded_anew_is_not_taken_for_the_one_before(tmp_path: Path) -> None:
+def test_rebootstrapped_cluster_is_not_confused_with_its_predecessor(tmp_path: Path) -> None:
     """The log of the server that it was made of begins with the configuration of the earlier cluster."""
     anew = structs.replace(BOOTSTRAPPED, cluster_id="c2")
     assert bootstrap_record(tmp_path, ME, recovered((1, BOOTSTRAPPED), (9, anew))) == BootstrapRecord()

@@ -133,7 +133,7 @@ def test_servers_that_share_a_secret_found_a_cluster_and_learn_each_others_keys(
     until(lambda: any(told.cluster_id == first.cluster_id for told in hosts[2].told), hosts)
 
 
-def test_a_server_with_another_secret_is_told_of_on_both_sides(hosts: list[Host]) -> None:
+def test_wrong_secret_is_logged_on_both_sides(hosts: list[Host]) -> None:
     ports = ports_of("s1", "s2")
     hosts += [Host("s1", ports), Host("s2", ports, ClusterSecret(ClusterSecret.draw()))]
     until(lambda: all(len(host.log.lines) >= 2 for host in hosts), hosts, hurry=10)
@@ -144,7 +144,7 @@ def test_a_server_with_another_secret_is_told_of_on_both_sides(hosts: list[Host]
         assert host.configuration is None
 
 
-def test_who_can_not_be_reached_is_named_once(hosts: list[Host]) -> None:
+def test_unreachable_server_is_logged_once(hosts: list[Host]) -> None:
     ports = ports_of("s1", "s2")
     hosts.append(Host("s1", ports))
     until(lambda: hosts[0].log.lines, hosts, hurry=10)
@@ -183,7 +183,7 @@ def ask(host: Host, pair: KeyPair, *frames: bytes) -> list[bytes]:
     return answers
 
 
-def test_who_knows_only_the_public_key_learns_who_the_servers_are_and_nothing_else(hosts: list[Host]) -> None:
+def test_public_key_reveals_only_the_server_list(hosts: list[Host]) -> None:
     ports = ports_of("s1", "s2")
     hosts.append(host := Host("s2", ports))
     host.listed = (ServerInfo(host.id, "s2:1", "s2:2", host.pair.public, True, False),)

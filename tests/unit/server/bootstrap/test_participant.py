@@ -62,7 +62,7 @@ def test_rule_77_a_promise_is_on_disk_before_it_is_given() -> None:
     assert isinstance(two.talk.heard(Ask((2, ONE.id), "test", NAMES)), Refused)
 
 
-def test_the_founder_asks_until_all_have_answered_and_then_tells_them() -> None:
+def test_proposer_repeats_prepare_until_all_answer_and_then_commits() -> None:
     one = Host(ONE)
     question = Ask(FIRST, "test", NAMES)
     assert one.talk.turn() == one.talk.turn() == [("s2", question), ("s3", question)]
@@ -80,7 +80,7 @@ def test_the_founder_asks_until_all_have_answered_and_then_tells_them() -> None:
     assert one.talk.configuration == configuration
 
 
-def test_a_server_that_is_told_acts_and_tells_the_others() -> None:
+def test_server_acts_on_a_commit_and_forwards_it() -> None:
     configuration = Configuration("c1", "test", (ONE, TWO, THREE))
     two = Host(TWO, BootstrapRecord(FIRST))
     answer = Belongs(FIRST, TWO.id, "c1", configuration)
@@ -100,7 +100,7 @@ def test_a_server_that_has_promised_itself_to_another_ballot_says_so() -> None:
     assert ("s2", Ask((6, ONE.id), "test", NAMES)) in one.talk.turn()
 
 
-def test_nobody_asks_unless_it_is_the_founder_and_somebody_wants_a_cluster() -> None:
+def test_only_the_proposer_prepares_and_only_if_bootstrap_is_wanted() -> None:
     one, two = Host(ONE), Host(TWO)
     one.talk.wanted = False
     assert one.talk.turn() == []
@@ -125,7 +125,7 @@ def test_a_server_alone_needs_no_answer() -> None:
     assert one.talk.configuration.members == (ONE,)
 
 
-def test_a_cluster_without_the_founder_is_passed_on_until_it_is_gone() -> None:
+def test_cluster_without_the_proposer_is_announced_until_it_is_gone() -> None:
     remote = Configuration("c1", "test", (TWO, THREE))
     one = Host(ONE)
     one.talk.turn()
@@ -167,6 +167,6 @@ def test_what_an_operator_must_do_is_said() -> None:
         Edit("coordd.server.bootstrap.protocol:answer", "if ballot < record.promised:", "if False:"),
     ],
 )
-def test_the_runs_find_planted_faults(fault: Edit) -> None:
+def test_runs_find_planted_bugs(fault: Edit) -> None:
     with planted(fault), pytest.raises(AssertionError):
         list(map(run, range(300)))

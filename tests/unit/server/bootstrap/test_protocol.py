@@ -24,7 +24,7 @@ def found(members: tuple[Member, ...]) -> Configuration:
 
 
 @pytest.mark.parametrize("bounds", [Bounds(3, 3, 0), Bounds(3, 2, 1), Bounds(4, 2, 0)])
-def test_rule_77_no_order_of_events_founds_two_clusters_or_none(bounds: Bounds) -> None:
+def test_rule_77_every_order_of_events_bootstraps_exactly_one_cluster(bounds: Bounds) -> None:
     wrong, path, _ = search(bounds)
     assert wrong is None, path
 
@@ -39,7 +39,7 @@ def test_rule_77_no_order_of_events_founds_two_clusters_or_none(bounds: Bounds) 
     ],
     ids=["a majority founds", "the last who asks wins", "an old ballot counts", "members are passed over"],
 )
-def test_the_search_finds_planted_faults(fault: Edit) -> None:
+def test_search_finds_planted_bugs(fault: Edit) -> None:
     with planted(fault):
         wrong, _, _ = search(Bounds(3, 2, 1))
     assert wrong
@@ -53,17 +53,17 @@ def test_a_promise_yields_only_to_a_higher_ballot() -> None:
     assert higher.promised == (2, ONE.id)
 
 
-def test_who_belongs_to_a_cluster_says_so_and_promises_nothing() -> None:
+def test_cluster_member_says_so_and_promises_nothing() -> None:
     record = BootstrapRecord(BALLOT, found((ONE, TWO)), BALLOT)
     assert answer(record, TWO, "c1", (5, ONE.id)) == (record, Belongs((5, ONE.id), TWO.id, "c1", record.configuration))
 
 
-def test_the_founder_asks_with_a_higher_number_than_it_has_used_or_heard_of() -> None:
+def test_proposer_uses_a_higher_ballot_than_it_has_used_or_seen() -> None:
     assert ask(BootstrapRecord((3, ONE.id)), ONE.id, (7, TWO.id)).promised == (8, ONE.id)
     assert ask(BootstrapRecord((3, ONE.id)), ONE.id, NO_BALLOT).promised == (4, ONE.id)
 
 
-def test_a_server_acts_for_ever_on_what_it_was_told_first() -> None:
+def test_server_acts_forever_on_its_first_commit() -> None:
     first, second = found((ONE, TWO, THREE)), Configuration("c2", "test", (ONE, TWO))
     record = act(BootstrapRecord(BALLOT), TWO.id, BALLOT, first)
     assert record == BootstrapRecord(BALLOT, first, BALLOT)
@@ -71,7 +71,7 @@ def test_a_server_acts_for_ever_on_what_it_was_told_first() -> None:
     assert act(BootstrapRecord(BALLOT), TWO.id, BALLOT, found((ONE, THREE))) is None
 
 
-def test_a_cluster_that_exists_is_not_founded_again() -> None:
+def test_existing_cluster_is_not_bootstrapped_again() -> None:
     """Its configuration is passed on, if it is known."""
     remote = found((TWO, THREE))
     answers: dict[str, Free | Belongs] = {"s2": Belongs(BALLOT, TWO.id, "c1", remote), "s3": Free(BALLOT, THREE)}
@@ -83,7 +83,7 @@ def test_a_cluster_that_exists_is_not_founded_again() -> None:
 # --- on disk ---------------------------------------------------------------------------------------------------------
 
 
-def test_what_was_promised_is_read_again_by_the_same_life_of_the_folder(tmp_path: Path) -> None:
+def test_promise_is_read_again_by_the_same_incarnation(tmp_path: Path) -> None:
     assert read_bootstrap(tmp_path, ONE.id) == BootstrapRecord()
     record = BootstrapRecord(BALLOT, found((ONE, TWO)), BALLOT)
     write_bootstrap(tmp_path, ONE.id, record)
@@ -91,7 +91,7 @@ def test_what_was_promised_is_read_again_by_the_same_life_of_the_folder(tmp_path
     assert read_bootstrap(tmp_path, sid("s1", 2)) == BootstrapRecord()
 
 
-def test_a_damaged_promise_is_no_promise(tmp_path: Path) -> None:
+def test_damaged_promise_does_not_count(tmp_path: Path) -> None:
     write_bootstrap(tmp_path, ONE.id, BootstrapRecord(BALLOT))
     path = tmp_path / "founding.json"
     path.write_bytes(path.read_bytes().replace(b"1,", b"2,", 1))

@@ -52,7 +52,7 @@ def test_a_leader_finds_out_that_its_own_clock_is_wrong() -> None:
     assert ahead(*found) == [0, 0, 0]
 
 
-def test_a_follower_is_told_that_its_clock_is_wrong() -> None:
+def test_follower_learns_that_its_clock_is_wrong() -> None:
     leader, second, third = found = hosts(0.0, DAY, 0.0)
     for _ in range(6):
         heartbeat(leader, second, third)
@@ -67,7 +67,7 @@ def test_of_two_servers_it_is_said_that_they_differ() -> None:
     assert ahead(*found) == [0, DAY]
 
 
-def test_answers_that_have_waited_tell_of_no_wrong_clock() -> None:
+def test_delayed_responses_do_not_indicate_a_wrong_clock() -> None:
     leader, *others = found = hosts(0.0, 0.0, 0.0)
     for _ in range(5):
         heartbeat(leader, *others)

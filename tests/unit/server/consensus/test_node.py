@@ -132,7 +132,7 @@ def test_an_answer_that_waits_for_the_disk_waits_once_however_often_it_is_asked_
     ]
 
 
-def test_what_persisting_brings_about_leaves_behind_what_waited(make_world: MakeWorld) -> None:
+def test_messages_caused_by_persisting_are_sent_after_those_that_waited(make_world: MakeWorld) -> None:
     """The completion's own step may have something to say, and must not overtake."""
     world, _ = storing(make_world)
     held = world.node._after_persist
@@ -205,7 +205,7 @@ def test_a_hanging_disk_silences_a_leader(make_world: MakeWorld) -> None:
     assert not world.node.leading  # nobody answers a silent leader, and it notices
 
 
-def test_dropped_messages_are_told_to_the_core_and_so_is_the_way_back(make_world: MakeWorld) -> None:
+def test_core_is_notified_of_dropped_messages_and_of_recovery(make_world: MakeWorld) -> None:
     world = make_world(3, lead=True)
     peer = world.peers[0]
     world.wire.cut = {peer}
@@ -330,7 +330,7 @@ def test_a_state_that_is_older_than_the_log_or_newer_is_refused(world: World) ->
     world.node.machine.close()
 
 
-def test_a_full_disk_of_the_state_pauses_applying_and_ends_by_itself(world: World) -> None:
+def test_full_state_disk_pauses_applying_until_space_returns(world: World) -> None:
     facts: list[LogEvent] = []
     world.node.on_fact = facts.append
     machine = world.node.machine
@@ -393,14 +393,14 @@ def full(world: World) -> list[str]:
     return [type(message).__name__ for message in world.wire.sent]
 
 
-def test_a_leader_with_a_full_disk_hands_over_to_who_has_space(make_world: MakeWorld) -> None:
+def test_leader_with_a_full_disk_transfers_to_a_server_with_space(make_world: MakeWorld) -> None:
     world = make_world(3, lead=True)
     world.node.propose([put("a")], world.now)
     world.let_peers_answer()
     assert "TimeoutNow" in full(world)
 
 
-def test_a_leader_with_a_full_disk_leads_on_if_nobody_has_more_space(make_world: MakeWorld) -> None:
+def test_leader_with_a_full_disk_stays_if_no_server_has_more_space(make_world: MakeWorld) -> None:
     """Its heartbeats go on too, or nobody would answer reads any more."""
     world = make_world(3, lead=True)
     heartbeat(world, *world.peers)
@@ -411,7 +411,7 @@ def test_a_leader_with_a_full_disk_leads_on_if_nobody_has_more_space(make_world:
 
 
 def heartbeat(world: World, *without_space: ServerId) -> None:
-    """One round of heartbeats. These servers answer as `test_a_server_with_a_full_disk_tells_its_leader` has it."""
+    """One round of heartbeats. These servers answer as `test_server_with_a_full_disk_notifies_its_leader` has it."""
     world.wire.sent.clear()
     world.now = world.node.next_deadline
     world.node.tick(world.now)
@@ -422,7 +422,7 @@ def heartbeat(world: World, *without_space: ServerId) -> None:
         world.node.receive(answer, world.now)
 
 
-def test_a_server_with_a_full_disk_tells_its_leader(make_world: MakeWorld) -> None:
+def test_server_with_a_full_disk_notifies_its_leader(make_world: MakeWorld) -> None:
     world = make_world(3)
     world.settle()
     world.node.completed(DiskFull(DiskFullError("no space")), world.now)
@@ -550,7 +550,7 @@ def test_compaction_names_configuration_and_state_file(world: World) -> None:
     assert value_of(world.node.machine, "k0") == b"v"
 
 
-def test_one_cut_of_the_log_at_a_time(world: World) -> None:
+def test_one_log_compaction_at_a_time(world: World) -> None:
     """On a full disk a cut may take long. Another one, not as far, would come when the log begins behind it, and end the server."""
     world.node.propose([put(f"k{n}") for n in range(20)], world.now)
     world.settle()

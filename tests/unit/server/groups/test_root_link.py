@@ -43,7 +43,7 @@ def test_the_leader_says_it_once_all_servers_can_know_it(make_desk: MakeDesk) ->
     assert desk.answer(Read(KvGet("a"))).code == "moved"  # type: ignore[union-attr]
 
 
-def test_a_leader_that_is_told_nothing_hands_over(make_desk: MakeDesk) -> None:
+def test_leader_cut_off_from_the_root_cluster_transfers_leadership(make_desk: MakeDesk) -> None:
     desk = make_desk(3)
     raise_level(desk)
     told = DelegatedAcl(cast(Any, None), desk.clock)

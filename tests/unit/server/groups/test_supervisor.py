@@ -70,7 +70,7 @@ def test_the_settings_of_a_groups_server_follow_from_those_of_this_one(tmp_path:
     ]
 
 
-def test_a_group_that_exists_is_not_founded_again(tmp_path: Path) -> None:
+def test_existing_group_is_not_bootstrapped_again(tmp_path: Path) -> None:
     settings = written(tmp_path, PLAN._replace(founded=True), own(tmp_path))
     assert settings.expected_names == ()
     assert len(settings.seeds) == 3
@@ -244,7 +244,7 @@ def test_a_server_runs_beside_this_one_while_there_is_a_group(stage: Stage) -> N
     assert len(stage.processes) == 1
 
 
-def test_a_groups_server_is_told_what_a_token_may_do(stage: Stage) -> None:
+def test_group_server_receives_the_permissions_of_a_token(stage: Stage) -> None:
     stage.run(ADD)
     (process,) = stage.processes
     assert stage.watched == {process.pipe}
@@ -271,7 +271,7 @@ def test_more_answers_than_the_pipe_holds_arrive_without_another_question(stage:
     assert list(map(len, received)) == [4 << 20]
 
 
-def test_one_that_is_lost_or_cannot_start_is_started_again_after_growing_pauses(stage: Stage) -> None:
+def test_lost_or_failing_group_server_restarts_with_backoff(stage: Stage) -> None:
     stage.run(ADD)
     stage.processes[0].status = -9
     stage.tick()
@@ -295,7 +295,7 @@ def test_one_that_does_not_end_is_killed(stage: Stage) -> None:
     assert stage.processes[0].killed
 
 
-def test_all_are_told_to_end_with_this_server(stage: Stage) -> None:
+def test_all_group_servers_stop_with_this_server(stage: Stage) -> None:
     stage.run(ADD)
     stage.groups.stop(stage.desk.now)
     (process,) = stage.processes
@@ -307,7 +307,7 @@ def test_all_are_told_to_end_with_this_server(stage: Stage) -> None:
     assert len(stage.processes) == 1
 
 
-def test_those_who_found_a_group_agree_on_who_they_are(stage: Stage) -> None:
+def test_servers_that_bootstrap_a_group_agree_on_its_members(stage: Stage) -> None:
     """The voters of this cluster may have changed before all have met."""
     stage.run(ADD)
     (process,) = stage.processes
@@ -321,7 +321,7 @@ def test_those_who_found_a_group_agree_on_who_they_are(stage: Stage) -> None:
     assert stage.processes[-1].plan.members != MEMBERS
 
 
-def test_founders_that_change_while_a_server_starts_count_too(stage: Stage) -> None:
+def test_initial_members_that_change_during_startup_count_too(stage: Stage) -> None:
     assert isinstance(stage.desk.answer(write(ADD)), Written)
     stage.groups.tick(stage.desk.now)
     (process,), (server,) = stage.processes, stage.groups.servers.values()

@@ -29,7 +29,7 @@ def judged(*servers: Server, here: Here = HERE, admit: bool = True, connected: t
     return verdict
 
 
-def test_rule_75_who_comes_back_with_an_empty_disk_replaces_its_earlier_life() -> None:
+def test_rule_75_server_with_an_empty_disk_replaces_its_earlier_incarnation() -> None:
     added = judged(A, B, DEAD).request
     assert added == AddServerRequest("s3", "10.0.0.3:8310", "10.0.0.3:8311", key("s3"), replaces=DEAD.id)
     standby = judged(A, B, DEAD._replace(voter=False, standby=True)).request
@@ -37,7 +37,7 @@ def test_rule_75_who_comes_back_with_an_empty_disk_replaces_its_earlier_life() -
     assert (standby.standby, standby.learner) == (True, True)
 
 
-def test_the_life_that_was_to_replace_the_first_one_is_replaced_in_its_turn() -> None:
+def test_replacement_incarnation_is_replaced_in_turn() -> None:
     second = Server(sid("s3", 9), voter=False, joining=True, silent=11.0)
     added = judged(A, B, DEAD, second).request
     assert added is not None
@@ -69,7 +69,7 @@ def test_rule_75_the_dead_voter_is_counted() -> None:
     assert judged(A, B, DEAD, Server(sid("s4"), voter=True, silent=50.0)).request is None
 
 
-def test_a_new_name_stands_by() -> None:
+def test_new_name_becomes_a_standby() -> None:
     here = Here(member(sid("s4")), "", 1, 7)
     added = judged(A, B, here=here).request
     assert added is not None
@@ -79,7 +79,7 @@ def test_a_new_name_stands_by() -> None:
     assert "has 33 servers" in judged(A, *many, here=here).text
 
 
-def test_rule_75_who_was_removed_does_not_come_in_again_by_itself() -> None:
+def test_rule_75_removed_server_does_not_rejoin_automatically() -> None:
     assert "was removed" in judged(A, B, here=Here(member(sid("s4")), "c1", 1, 7)).text
     removed = msgspec.structs.replace(HERE, cluster_id="c1")
     assert "was removed" in judged(A, B, DEAD._replace(silent=0.0), here=removed).text
@@ -99,7 +99,7 @@ def test_without_a_majority_of_the_disks_the_way_is_recover() -> None:
     assert "`coordctl operator recover` on s1" in most_are_lost(voters, [HERE, second])
 
 
-def test_rule_75_the_learner_goes_if_the_earlier_life_is_heard_before_the_swap() -> None:
+def test_rule_75_learner_is_removed_if_the_earlier_incarnation_returns_before_the_swap() -> None:
     learner = Server(NEW, voter=False, joining=True, admitted_for=DEAD.id)
     assert all(one.change is None for one in advise([A, B, DEAD, learner], Autopilot()))
     back = DEAD._replace(silent=0.0)
@@ -149,7 +149,7 @@ def test_the_leader_takes_in_a_server_that_has_lost_its_disk(desk: Desk) -> None
     assert greet(desk, 2) == ""
 
 
-def test_the_new_life_goes_if_the_old_one_comes_back_first(desk: Desk) -> None:
+def test_new_incarnation_is_removed_if_the_old_one_returns_first(desk: Desk) -> None:
     allow(desk)
     old = desk.world.peers[1]
     desk.world.wire.cut = {old, NEW}  # so that it does not catch up
@@ -164,7 +164,7 @@ def test_the_new_life_goes_if_the_old_one_comes_back_first(desk: Desk) -> None:
     assert old in configuration(desk).voters
 
 
-def test_no_command_is_made_of_words_that_are_no_addresses(desk: Desk) -> None:
+def test_no_command_is_suggested_for_invalid_addresses(desk: Desk) -> None:
     allow(desk, admit=False)
     odd = msgspec.structs.replace(HERE, member=msgspec.structs.replace(HERE.member, raft_address="$(reboot):1"))
     for _ in range(2):
@@ -173,7 +173,7 @@ def test_no_command_is_made_of_words_that_are_no_addresses(desk: Desk) -> None:
     assert desk.operator.admissions.reasons == []
 
 
-def test_who_was_replaced_says_so_once(desk: Desk) -> None:
+def test_replaced_server_logs_it_once(desk: Desk) -> None:
     facts: list[str] = []
     desk.world.node.on_fact = lambda fact: facts.append(fact.name)
     for _ in range(3):

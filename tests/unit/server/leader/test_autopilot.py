@@ -41,7 +41,7 @@ def test_nothing_is_done_while_all_are_well() -> None:
 # --- a dead voter and a standby ---------------------------------------------------------------------------------------
 
 
-def test_a_dead_voter_and_a_standby_change_places() -> None:
+def test_dead_voter_and_standby_swap() -> None:
     assert change(A, B, DEAD, standby("d")) == ReplaceVoter(sid("c"), sid("d"))
 
 

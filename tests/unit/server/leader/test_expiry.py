@@ -81,7 +81,7 @@ def test_a_session_that_ended_is_forgotten(timers: SessionTimers) -> None:
     assert timers.due(110.0) is None
 
 
-def test_a_session_made_anew_under_an_old_name_has_its_own_time() -> None:
+def test_recreated_session_has_its_own_timer() -> None:
     timers = SessionTimers(TERM)
     timers.sync([session("a", 1)], 100.0)
     assert timers.due(110.0) is not None
@@ -104,7 +104,7 @@ def test_only_those_that_changed_are_looked_at() -> None:
     assert timers.due(115.0) == ExpireSessions(TERM, (("b", 5), ("d", 1)))
 
 
-def test_sessions_that_come_and_go_leave_nothing_behind() -> None:
+def test_short_lived_sessions_leave_no_state() -> None:
     timers = SessionTimers(TERM)
     for number in range(20_000):
         timers.sync([session(f"s{number}", number, 86_400_000)], 100.0)
@@ -138,7 +138,7 @@ def test_a_client_registered_since_expires_although_it_never_wrote() -> None:
     assert timers.due(170.0) == ExpireClients(TERM, (5,))
 
 
-def test_numbers_that_nobody_registered_leave_no_trace() -> None:
+def test_unregistered_client_ids_leave_no_state() -> None:
     timers = ClientTimers(TERM, [1], 60.0, 100.0)
     for made_up in range(2, 1000):
         timers.heard(made_up, 100.0)
@@ -184,7 +184,7 @@ def test_a_new_or_silent_node_that_is_heard_passes() -> None:
     assert timers.due(51.1) is None
 
 
-def test_a_node_that_passes_from_the_start_but_never_beats_turns_critical() -> None:
+def test_node_that_starts_passing_but_sends_no_heartbeat_turns_critical() -> None:
     timers = HeartbeatTimers(TERM, {}, 5.0, 100.0, 50.0)
     timers.sync({"a": True}, 60.0)
     assert timers.due(64.9) is None
@@ -254,7 +254,7 @@ def test_a_removed_node_is_forgotten() -> None:
     assert timers.count == 0
 
 
-def test_many_flips_are_told_in_portions() -> None:
+def test_many_status_changes_are_proposed_in_batches() -> None:
     nodes = {f"n{number}": True for number in range(1500)}
     timers = HeartbeatTimers(TERM, dict(nodes), 5.0, 100.0, 50.0)
     first, second = timers.due(55.0), timers.due(55.0)

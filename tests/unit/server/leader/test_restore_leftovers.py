@@ -62,7 +62,7 @@ def test_no_session_is_renewed_while_a_restore_ends_them(desk: Desk) -> None:
     assert expect(Error, desk.answer(RenewSession("s"))).code == "not-found"
 
 
-def test_a_restore_that_nobody_goes_on_with_is_ended(desk: Desk) -> None:
+def test_abandoned_restore_is_cleared(desk: Desk) -> None:
     desk.pass_time(ABANDONED_SECONDS - 10)
     assert left(desk)
     until(desk, lambda: not left(desk), 20.0)

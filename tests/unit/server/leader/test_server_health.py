@@ -128,7 +128,7 @@ def test_a_dead_voter_is_taken_out_once_it_was_replaced(tmp_path: Path) -> None:
     assert cluster.dead() is None
 
 
-def test_who_takes_the_place_of_one_voter_replaces_no_other(tmp_path: Path) -> None:
+def test_standby_replaces_only_one_voter(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, 5)
     first, second = cluster.world.peers[:2]
     standby = msgspec.structs.replace(member(sid("s6"), voter=False), standby=True)
@@ -187,7 +187,7 @@ def test_a_voter_that_dies_as_it_joins_is_not_its_own_replacement(tmp_path: Path
     assert cluster.dead() is None
 
 
-def test_nobody_is_removed_for_the_time_in_which_the_leader_stood_still(tmp_path: Path) -> None:
+def test_no_server_is_removed_for_the_time_that_the_leader_was_stalled(tmp_path: Path) -> None:
     """Its host was suspended, and the others with it. Answers of some were already here."""
     cluster = Cluster(tmp_path, 4)
     cluster.pass_time(20)

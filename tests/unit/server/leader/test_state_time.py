@@ -7,7 +7,7 @@ from coordd.server.leader.state_time import Calendar, StateTime
 SECOND = 10**9
 
 
-def test_it_goes_on_from_what_was_applied() -> None:
+def test_time_continues_from_the_last_applied_command() -> None:
     time = StateTime(500 * SECOND, since=10.0, wall=500.0)
     assert time.at(10.0, 500.0) == 500 * SECOND + 1
     assert time.at(12.0, 502.0) == 502 * SECOND

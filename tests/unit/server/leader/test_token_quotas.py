@@ -41,7 +41,7 @@ def test_silent_clients_go_soon_where_there_are_many(desk: Desk, monkeypatch: py
     assert machine.clients_alive() == []
 
 
-def test_no_token_takes_all_places() -> None:
+def test_no_token_takes_the_whole_quota() -> None:
     shares: Shares[int] = Shares(64, "clients")
     for client in range(1, 17):
         shares.take([client], "greedy", client)
@@ -141,7 +141,7 @@ def test_no_token_replaces_all_events_at_once() -> None:
         shares.take("greedy", 10.5)
 
 
-def test_nobody_puts_more_on_a_node_than_can_be_removed_with_it(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_node_cannot_hold_more_than_can_be_removed_with_it(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
     """Such a node could never leave the catalog."""
     monkeypatch.setattr(desk.world.node.machine._rows, "limits", Limits(rows_for_one_command=5))
     for command in (

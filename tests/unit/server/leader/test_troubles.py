@@ -15,12 +15,12 @@ from tests.unit.server.leader.test_server_health import Cluster
 from tests.unit.server.members.test_handshake import Log
 
 
-def test_a_server_without_trouble_and_one_of_an_older_version_say_nothing() -> None:
+def test_healthy_and_older_servers_report_no_problem() -> None:
     assert troubles_of("s1", {}) == []
     assert troubles_of("s1", {"disk_full": False, "clock_ahead_seconds": 0.0, "entries_forgotten": 0}) == []
 
 
-def test_each_trouble_is_a_sentence() -> None:
+def test_each_problem_is_a_sentence() -> None:
     metrics = {"disk_full": True, "disk_lacks_bytes": 3 << 19, "clock_ahead_seconds": -90_000.0, "entries_forgotten": 7}
     full, forgot, clock = troubles_of("s1", metrics)
     assert full == "s1: disk full, writes are refused there until 1.5 MiB more are free"
@@ -37,7 +37,7 @@ def test_what_was_forgotten_before_this_start_stays_known() -> None:
     assert observed.entries_forgotten == 7
 
 
-def test_the_leader_tells_of_its_own_troubles_and_of_others(tmp_path: Path) -> None:
+def test_leader_reports_its_own_problems_and_those_of_others(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path / "a", 3)
     node, now = cluster.world.node, cluster.world.now
     leading = node.raft.replica.leading
@@ -61,7 +61,7 @@ def test_a_disk_is_slow_after_three_slow_writes_in_a_row() -> None:
     assert [fact and fact.name for fact in facts] == [None] * 4 + ["disk is slow", None, "disk is quick again", None]
 
 
-def test_a_slow_disk_is_told() -> None:
+def test_slow_disk_is_reported() -> None:
     assert troubles_of("s1", {"disk_slow_seconds": 0.74}) == ["s1: its disk is slow: the last write took 0.7 s"]
 
 
@@ -77,7 +77,7 @@ def test_a_slow_disk_is_told() -> None:
         ("snapshot coming", "info"),
     ],
 )
-def test_what_went_wrong_is_no_mere_information(event: str, level: str) -> None:
+def test_failures_are_logged_above_info_level(event: str, level: str) -> None:
     log = Log()
     log_event(cast(Any, log), event, detail="why")
     assert log.lines == [(level, event)]

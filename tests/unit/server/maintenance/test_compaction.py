@@ -133,7 +133,7 @@ def test_nothing_new_is_nothing_to_do(room: Room) -> None:
     assert room.bench.jobs == []
 
 
-def test_a_start_is_no_reason_for_a_checkpoint(world: World) -> None:
+def test_start_does_not_trigger_a_checkpoint(world: World) -> None:
     """It learns the name of the state's file only then. What is left from before would hold up the first writes."""
     Room(world).write(60)
     name, world.node.state_file = world.node.state_file, ""
@@ -186,7 +186,7 @@ def test_the_loop_never_syncs_the_state_and_nothing_is_applied_while_the_rest_is
     assert (node.machine.applied, room.compaction.checkpoints, room.compaction._last_index) == (applied + 1, 1, applied)
 
 
-def test_a_state_that_is_replaced_while_nothing_is_applied_goes_on(room: Room) -> None:
+def test_state_replaced_while_idle_continues(room: Room) -> None:
     room.write(60)
     room.turn()
     room.bench.turn()
@@ -229,7 +229,7 @@ def test_what_changed_is_written_out_before_it_is_much(world: World, monkeypatch
     assert (set(written), len(room.bench.jobs)) == ({world.node.state_file}, 1)
 
 
-def test_the_log_is_cut_when_it_is_long_and_keeps_a_reserve(room: Room) -> None:
+def test_long_log_is_compacted_and_keeps_trailing_entries(room: Room) -> None:
     room.write(20)
     room.round()
     assert room.cuts == []
@@ -242,7 +242,7 @@ def test_the_log_is_cut_when_it_is_long_and_keeps_a_reserve(room: Room) -> None:
     assert len(room.cuts) == 1
 
 
-def test_the_log_is_cut_by_its_bytes_too(world: World) -> None:
+def test_log_is_also_compacted_by_size(world: World) -> None:
     room = Room(world, compact_after_entries=10_000, compact_after_bytes=64 * 1024)
     room.write(200)
     room.round()
@@ -306,9 +306,7 @@ def test_the_state_is_shrunk_on_a_full_disk_now_and_then(room: Room, monkeypatch
     assert len(shrunk) == 2
 
 
-def test_a_state_whose_file_has_no_room_to_grow_is_shortened_until_it_fits(
-    room: Room, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_state_file_without_space_to_grow_is_shrunk_until_it_fits(room: Room, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise a disk that was full would stay so after everything was deleted."""
     node, calls, answers = room.world.node, [], [0, 0, 5000, 0]
     monkeypatch.setattr(compaction.vacuum, "shrink", lambda path: calls.append("shrink"))
@@ -337,9 +335,7 @@ def test_a_state_whose_file_has_no_room_to_grow_is_shortened_until_it_fits(
     assert not node.holding
 
 
-def test_the_state_is_also_shrunk_while_a_cut_of_the_log_waits_for_space(
-    room: Room, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_state_is_also_shrunk_while_compaction_waits_for_space(room: Room, monkeypatch: pytest.MonkeyPatch) -> None:
     shrunk: list[str] = []
     monkeypatch.setattr(compaction.vacuum, "shrink", lambda path: shrunk.append(path.name))
     room.write(10)
@@ -392,7 +388,7 @@ def test_the_state_is_made_durable_before_it_outgrows_the_reserve(
         assert room.compaction.checkpoints == checkpoints
 
 
-def test_a_checkpoint_without_room_is_not_tried_and_the_log_goes_first(
+def test_checkpoint_without_space_is_skipped_and_the_log_is_compacted_first(
     room: Room, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It would take what is left, and then nothing could be freed."""
@@ -413,7 +409,7 @@ def test_a_checkpoint_without_room_is_not_tried_and_the_log_goes_first(
     assert room.compaction.checkpoints == 2
 
 
-def test_rule_83_the_log_stays_behind_a_snapshot_and_is_cut_below_it(room: Room) -> None:
+def test_rule_83_log_is_kept_after_a_snapshot_and_compacted_below_it(room: Room) -> None:
     room.snapshots = [50, 40]
     for _ in range(3):
         room.write(30)
@@ -427,7 +423,7 @@ def test_rule_83_the_log_stays_behind_a_snapshot_and_is_cut_below_it(room: Room)
     assert room.cuts[2:] == [room.world.node.machine.applied - 5]
 
 
-def test_what_was_left_for_somebody_goes_when_nobody_needs_it_any_more(room: Room) -> None:
+def test_retained_entries_are_compacted_when_no_longer_needed(room: Room) -> None:
     """Also when nothing new is applied: the disk may be full of it."""
     room.snapshots = [room.world.node.machine.applied]
     for _ in range(3):
@@ -502,7 +498,7 @@ def reading(room: Room) -> Iterator[None]:
         yield
 
 
-def test_not_while_somebody_still_reads_from_the_write_ahead_log(room: Room) -> None:
+def test_not_while_a_reader_uses_the_wal(room: Room) -> None:
     """Nothing else waits for it."""
     room.write(10)
     with reading(room):
@@ -517,7 +513,7 @@ def test_not_while_somebody_still_reads_from_the_write_ahead_log(room: Room) -> 
     assert len(room.cuts) == 1
 
 
-def test_not_if_somebody_reads_from_the_write_ahead_log_at_the_end(room: Room) -> None:
+def test_not_if_a_reader_uses_the_wal_at_the_end(room: Room) -> None:
     room.write(60)
     room.turn()
     room.bench.turn()
@@ -530,7 +526,7 @@ def test_not_if_somebody_reads_from_the_write_ahead_log_at_the_end(room: Room) -
     assert room.compaction.checkpoints == 1
 
 
-def test_what_was_cut_is_in_the_file_without_its_write_ahead_log(room: Room) -> None:
+def test_compacted_entries_are_in_the_state_file_without_its_wal(room: Room) -> None:
     """The file alone must hold what the log no longer does."""
     room.write(60)
     room.round()
@@ -546,7 +542,7 @@ def test_what_was_cut_is_in_the_file_without_its_write_ahead_log(room: Room) -> 
     assert world.node.machine.applied == applied >= cut == world.node.raft.replica.log.base_index
 
 
-def test_nothing_is_cut_while_the_state_is_being_replaced(room: Room) -> None:
+def test_no_compaction_while_the_state_is_being_replaced(room: Room) -> None:
     room.write(60)
     room.turn()
     room.bench.turn()
@@ -586,7 +582,7 @@ def test_a_state_that_is_lost_keeps_no_space(room: Room, monkeypatch: pytest.Mon
 
 
 @pytest.mark.parametrize("error", [DiskFullError("no space"), BusyError("too many open files")])
-def test_what_passes_is_told_and_tried_again_after_a_pause(room: Room, error: CoorddError) -> None:
+def test_transient_error_is_logged_and_retried_with_backoff(room: Room, error: CoorddError) -> None:
     room.write(60)
 
     def fail(times: int) -> None:
@@ -674,7 +670,7 @@ def full_at_commit(room: Room, monkeypatch: pytest.MonkeyPatch) -> None:
     assert room.world.node.disk_full
 
 
-def test_what_is_committed_is_moved_while_there_is_no_space_for_more(
+def test_committed_entries_are_moved_while_there_is_no_space_for_more(
     room: Room, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Then its place in the write-ahead log is used again. Without it the disk would stay full until somebody deletes something."""
@@ -695,7 +691,7 @@ def test_what_is_committed_is_moved_while_there_is_no_space_for_more(
     assert room.compaction.checkpoints == 1
 
 
-def test_the_log_that_nobody_needs_any_more_is_cut_while_there_is_no_space_for_the_state(
+def test_unneeded_log_is_compacted_while_there_is_no_space_for_the_state(
     room: Room, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     room.snapshots = [10]
@@ -710,7 +706,7 @@ def test_the_log_that_nobody_needs_any_more_is_cut_while_there_is_no_space_for_t
     assert room.cuts[1:] == [room.compaction._last_index - 5]
 
 
-def test_what_was_left_for_somebody_is_not_cut_for_another_state(room: Room, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_retained_entries_are_not_compacted_for_another_state(room: Room, monkeypatch: pytest.MonkeyPatch) -> None:
     """One that went back may have less in its file."""
     room.snapshots = [10]
     room.write(60)

@@ -117,7 +117,7 @@ def test_a_server_without_others_ends(world: World) -> None:
         Room(world).through()
 
 
-def test_a_state_that_was_replaced_is_not_judged_by_the_old_file(room: Room) -> None:
+def test_replaced_state_is_not_checked_against_the_old_file(room: Room) -> None:
     flip(room.world)
     room.scrubbing.now()
     room.turn()
@@ -176,7 +176,7 @@ def test_a_bug_is_not_hidden(room: Room) -> None:
         room.scrubbing._failed(ZeroDivisionError())
 
 
-def test_a_scrub_that_takes_too_long_is_given_up_and_a_long_pause_follows(room: Room) -> None:
+def test_slow_scrub_is_abandoned_and_followed_by_a_long_delay(room: Room) -> None:
     """It holds up checkpoints, which must go on most of the time."""
     room.turn(INTERVAL)
     room.turn()
@@ -188,7 +188,7 @@ def test_a_scrub_that_takes_too_long_is_given_up_and_a_long_pause_follows(room: 
     assert room.scrubbing.next_at == pytest.approx(room.world.now + INTERVAL, abs=10)
 
 
-def test_damage_that_a_copy_has_shown_is_looked_for_however_long_it_takes(room: Room) -> None:
+def test_damage_seen_in_a_copy_is_searched_for_without_a_time_limit(room: Room) -> None:
     """Each copy for a follower ordered a scrub, each was given up, and the damaged value was answered all the time."""
     flip(room.world)
     room.scrubbing.now()
@@ -200,7 +200,7 @@ def test_damage_that_a_copy_has_shown_is_looked_for_however_long_it_takes(room: 
     assert room.reports == []
 
 
-def test_if_too_much_is_written_to_go_on_looking_for_it_the_state_counts_as_damaged(
+def test_state_counts_as_damaged_if_too_many_writes_prevent_the_search(
     room: Room, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     room.scrubbing.now()
@@ -242,7 +242,7 @@ class SlowDisk:
         return False
 
 
-def test_sqlites_own_look_at_a_file_is_given_up_too(room: Room, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sqlite_integrity_check_is_abandoned_too(room: Room, monkeypatch: pytest.MonkeyPatch) -> None:
     """It keeps the helper from checkpoints and snapshots, and the log from being cut."""
     disk = SlowDisk(room, monkeypatch)
     room.turn(INTERVAL)
@@ -327,7 +327,7 @@ def _append(world: World, last: int, term: int, entries: list[bytes]) -> AppendE
     return append(world, 5, (last, term), entries, last + len(entries))
 
 
-def test_digests_are_told_at_agreed_indexes_however_much_is_applied_at_once(care: Care) -> None:
+def test_digests_are_sent_at_agreed_indexes_whatever_the_batch_size(care: Care) -> None:
     care.write(100)
     told = [(message.receiver, message.index) for message in care.sent]
     assert told == [(peer, index) for index in range(16, 100, 16) for peer in care.world.peers]

@@ -45,7 +45,7 @@ def test_two_of_three_that_differ_wait_for_the_third() -> None:
     assert comparison.note(ME, 18, X) is Verdict.UNDECIDED  # it never came
 
 
-def test_of_two_nobody_can_tell() -> None:
+def test_two_servers_cannot_decide_which_state_is_wrong() -> None:
     comparison = of((ME, TWO))
     comparison.note(TWO, 10, Y)
     assert comparison.note(ME, 10, X) is Verdict.UNDECIDED
@@ -60,7 +60,7 @@ def test_both_halves_of_a_joint_configuration_must_agree() -> None:
     assert comparison.note(FOUR, 10, Y) is Verdict.WRONG
 
 
-def test_a_learner_has_no_say_and_is_judged_all_the_same() -> None:
+def test_learner_has_no_say_but_is_compared_too() -> None:
     comparison = of((TWO, THREE, FOUR))
     comparison.note(ME, 10, X)
     comparison.note(TWO, 10, Y)
@@ -80,7 +80,7 @@ def test_what_a_replaced_state_was_counts_no_more() -> None:
     assert comparison.note(THREE, 10, Y) is None
 
 
-def test_a_state_that_is_wrong_where_its_predecessor_was_is_told_so_too() -> None:
+def test_state_that_repeats_its_predecessors_error_is_reported_too() -> None:
     comparison = of((ME, TWO, THREE))
     comparison.note(TWO, 10, Y)
     comparison.note(THREE, 10, Y)

@@ -72,7 +72,7 @@ def test_rule_95_the_level_rises_when_the_last_server_was_upgraded(desk: Desk) -
     assert desk.levels.due() is None
 
 
-def test_rule_95_a_server_of_an_earlier_life_has_said_nothing(desk: Desk) -> None:
+def test_rule_95_level_of_an_earlier_boot_does_not_count(desk: Desk) -> None:
     say(desk, 2, NEW)
     say(desk, 3, NEW, boot=9)  # not the life whose acknowledgements come
     assert desk.levels.to_ask() == [key("s3")]
@@ -93,7 +93,7 @@ def test_rule_95_learners_count_too(desk: Desk) -> None:
     assert level(desk) == OLD
 
 
-def test_nobody_is_asked_by_a_follower(make_desk: MakeDesk) -> None:
+def test_follower_asks_no_server_for_its_level(make_desk: MakeDesk) -> None:
     desk = make_desk(lead=False)
     assert not desk.world.node.leading
     assert desk.levels.to_ask() == []
@@ -109,7 +109,7 @@ def test_a_refused_proposal_is_made_again(desk: Desk) -> None:
     assert level(desk) == NEW
 
 
-def test_rule_95_a_command_above_the_level_is_refused_and_says_who_holds_it_back(desk: Desk) -> None:
+def test_rule_95_command_above_the_level_is_refused_and_names_the_blocking_server(desk: Desk) -> None:
     say(desk, 2, OLD)
     assert refusal(desk.answer(write(KvDeleteTree("a")))) == (
         "conflict",
@@ -173,7 +173,7 @@ def raised(desk: Desk) -> None:
     assert level(desk) == NEW
 
 
-def test_a_server_that_asked_for_admission_is_added_once_it_has_told_its_level(desk: Desk) -> None:
+def test_joining_server_is_added_once_it_has_reported_its_level(desk: Desk) -> None:
     raised(desk)
     number = add(desk, None)
     assert not desk.told.to(number)
@@ -212,7 +212,7 @@ def test_one_that_supports_as_much_is_added(desk: Desk) -> None:
     assert not isinstance(body, Error), body
 
 
-def test_levels_are_among_the_figures(desk: Desk) -> None:
+def test_levels_are_among_the_metrics(desk: Desk) -> None:
     say(desk, 2, OLD)
     info = expect(Info, desk.answer(InfoRequest()))
     assert (info.figures["feature_level"], info.figures["feature_level_supported"]) == (OLD, NEW)

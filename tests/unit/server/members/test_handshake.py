@@ -95,7 +95,7 @@ def greeted(around: Around) -> list[str]:
     return sorted(to for to, message in said if isinstance(message, Hello) and not message.answer)
 
 
-def test_everybody_listed_is_greeted_now_and_then(around: Around) -> None:
+def test_all_listed_servers_are_greeted_periodically(around: Around) -> None:
     around.handshake.turn(10.0)
     assert greeted(around) == [key("s2"), key("s3")]
     around.handshake.turn(10.1)
@@ -109,14 +109,14 @@ def found(around: Around, *servers: ServerId) -> None:
     around.roster.follow([Configuration("c1", "test", tuple(members))], [])
 
 
-def test_with_a_configuration_only_who_is_to_be_added_is_greeted(around: Around) -> None:
+def test_with_a_configuration_only_servers_being_added_are_greeted(around: Around) -> None:
     found(around, ONE, TWO)
     around.roster.expect(Contact("s4", "s4:1", "s4:2", key("s4")))
     around.handshake.turn(10.0)
     assert greeted(around) == [key("s4")]
 
 
-def test_members_that_have_not_told_their_feature_level_are_greeted(around: Around) -> None:
+def test_members_of_unknown_feature_level_are_greeted(around: Around) -> None:
     found(around, ONE, TWO)
     around.levels.unknown = [key("s2"), key("s9")]
     around.handshake.turn(10.0)
@@ -125,7 +125,7 @@ def test_members_that_have_not_told_their_feature_level_are_greeted(around: Arou
     assert around.levels.told == [key("s2")]
 
 
-def test_rule_78_while_there_is_no_leader_everybody_is_told_where_this_server_is(around: Around) -> None:
+def test_rule_78_server_announces_its_address_while_there_is_no_leader(around: Around) -> None:
     found(around, ONE, TWO, THREE)
     around.handshake.turn(10.5)
     assert greeted(around) == []
@@ -133,7 +133,7 @@ def test_rule_78_while_there_is_no_leader_everybody_is_told_where_this_server_is
     assert greeted(around) == [key("s2"), key("s3")]
 
 
-def test_rule_78_a_leader_tells_those_who_do_not_answer_where_it_is(around: Around) -> None:
+def test_rule_78_leader_announces_its_address_to_silent_servers(around: Around) -> None:
     """A follower that was started again, and whose log does not have the move yet."""
     found(around, ONE, TWO, THREE)
     around.node.leading = Namespace(peers={TWO: Namespace(contact=11.0), THREE: Namespace(contact=10.5)})
@@ -165,7 +165,7 @@ def test_a_hello_is_answered_once_and_an_answer_is_not(around: Around) -> None:
     assert around.roster.identity_under(key("s2")) == ONE
 
 
-def test_a_stranger_is_told_of_once(around: Around) -> None:
+def test_unknown_server_is_logged_once(around: Around) -> None:
     around.cluster_id = "c1"
     for _ in range(3):
         around.handshake.heard(key("s2"), hello(TWO, cluster="c2"))

@@ -61,7 +61,7 @@ def test_a_member_keeps_the_key_by_which_the_cluster_knows_it() -> None:
         require_membership(settings(), ME, OURS.public, remembered(OTHERS.public))
 
 
-def test_a_key_that_the_folder_does_not_know_is_left_to_the_other_members_or_to_the_file() -> None:
+def test_key_unknown_to_the_data_dir_is_checked_by_the_members_or_the_file() -> None:
     """A server whose key pair was lost was down while it got another one."""
     known = remembered(OTHERS.public)
     other = Member(make_server_id("beta", "1" * 32), "127.0.0.1:3", "127.0.0.1:4", generate().public, True)
@@ -84,7 +84,7 @@ def test_a_server_that_was_removed_has_no_key_to_keep() -> None:
     require_membership(settings(), make_server_id("alpha", "1" * 32), OURS.public, remembered(OTHERS.public))
 
 
-def test_the_data_folder_of_another_cluster_is_refused() -> None:
+def test_data_dir_of_another_cluster_is_refused() -> None:
     with pytest.raises(ConfigError, match="belongs to cluster 'prod', but cluster_name is 'test'"):
         require_membership(settings(cluster="test"), ME, OURS.public, remembered(OURS.public))
 
@@ -105,7 +105,7 @@ def test_a_process_under_another_servers_key_ends_and_leaves_nothing(tmp_path: P
     assert not (tmp_path / "data").exists()
 
 
-def test_a_removal_is_seen_also_by_who_hears_of_everything_at_once() -> None:
+def test_removal_is_seen_even_if_all_changes_arrive_at_once() -> None:
     """A server that lags gets its first membership and its last in one message."""
     member = Member(ME, "127.0.0.1:1", "127.0.0.1:2", OURS.public, voter=True)
     with_us = Configuration("c", "prod", (member,))

@@ -134,7 +134,7 @@ def room(make_room: MakeRoom) -> Room:
 # --- when, and whom ---------------------------------------------------------------------------------------------------
 
 
-def test_who_has_heard_no_leader_yet_asks_at_once_and_then_now_and_then(room: Room) -> None:
+def test_server_without_a_leader_asks_at_once_and_then_periodically(room: Room) -> None:
     starts = []
     for _ in range(300):
         before = len(room.lines)
@@ -148,7 +148,7 @@ def test_who_has_heard_no_leader_yet_asks_at_once_and_then_now_and_then(room: Ro
     assert len({round(pause, 1) for pause in pauses}) > 1  # not all servers at once
 
 
-def test_who_hears_a_leader_asks_nobody_until_it_has_missed_it_for_a_while(room: Room) -> None:
+def test_server_with_a_leader_asks_only_after_missing_it_for_a_while(room: Room) -> None:
     room.hear(1)
     assert room.lines == []
     timeout = room.world.node.raft.replica.election_timeout
@@ -158,7 +158,7 @@ def test_who_hears_a_leader_asks_nobody_until_it_has_missed_it_for_a_while(room:
     assert len(room.lines) == 2
 
 
-def test_a_leader_asks_nobody(room: Room) -> None:
+def test_leader_asks_no_server(room: Room) -> None:
     room.world.lead()
     assert room.round() == []
 
@@ -177,7 +177,7 @@ def test_before_there_is_a_configuration_the_file_is_all_there_is(make_room: Mak
     assert make_room(bootstrapped=False, join=joining("10.0.0.7:8311", "s7")).round() == ["10.0.0.7:8311"]
 
 
-def test_who_was_vouched_for_is_asked_too(room: Room) -> None:
+def test_vouched_servers_are_asked_too(room: Room) -> None:
     """The one that was asked first may itself be behind."""
     room.round()
     room.answer(servers(1, 3, 4))
@@ -223,7 +223,7 @@ def test_a_removed_server_does_not_vouch_itself_in_while_there_is_a_leader(room:
     assert not room.roster.believes(sid("s9"), key("s9"))
 
 
-def test_what_is_no_news() -> None:
+def test_outdated_answers_are_ignored() -> None:
     assert [m.id for m in news(servers(1, 4, index=7), "c1", 6)] == [sid("s1"), FOUR]
     assert news(servers(1, 4, index=7), "", 0) != []
     assert news(servers(1, 4, index=6), "c1", 6) == []  # of one that is behind, or was removed and not told
@@ -231,7 +231,7 @@ def test_what_is_no_news() -> None:
     assert news(servers(1, 4, cluster=""), "", 0) == []  # the file of a server that has no cluster itself
 
 
-def test_who_can_not_be_asked_keeps_nobody_from_the_others(room: Room, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unreachable_server_blocks_no_other(room: Room, monkeypatch: pytest.MonkeyPatch) -> None:
 
     def call(context: object, address: str, key: str, pair: object) -> Line:
         if address == "10.0.0.2:8311":
@@ -243,14 +243,14 @@ def test_who_can_not_be_asked_keeps_nobody_from_the_others(room: Room, monkeypat
     assert room.said == [("can't be asked", {"server": "s2", "reason": "no such interface"})]
 
 
-def test_a_member_with_an_address_that_is_no_good_is_let_in(room: Room) -> None:
+def test_member_with_an_invalid_address_is_accepted(room: Room) -> None:
     """It may be the leader."""
     room.round()
     room.answer(Servers("c1", "test", (server(4, "[fe80::1%eth 0]:8310"),), 9))
     assert room.roster.believes(FOUR, key("s4"))
 
 
-def test_an_answer_that_is_no_list_changes_nothing(room: Room) -> None:
+def test_answer_that_is_not_a_server_list_changes_nothing(room: Room) -> None:
     room.round()
     room.answer(Error("busy", "later"))
     room.lines[0].replies.append(b"garbage")
@@ -262,7 +262,7 @@ def test_an_answer_that_is_no_list_changes_nothing(room: Room) -> None:
 # --- joining ----------------------------------------------------------------------------------------------------------
 
 
-def test_who_joins_lets_in_whom_the_member_names(make_room: MakeRoom) -> None:
+def test_joining_server_accepts_the_servers_that_a_member_names(make_room: MakeRoom) -> None:
     room = make_room(bootstrapped=False, join=joining("10.0.0.7:8311", "s7"))
     room.cluster_id = ""
     room.round()
@@ -286,12 +286,12 @@ def test_a_member_is_not_ended_by_a_cluster_of_another_name(make_room: MakeRoom)
     assert not room.roster.vouched
 
 
-def test_a_joining_server_says_that_nobody_answers(make_room: MakeRoom) -> None:
+def test_joining_server_logs_that_no_member_answers(make_room: MakeRoom) -> None:
     room = make_room(bootstrapped=False, join=joining("10.0.0.7:8310", "s7"))
     for _ in range(5):
         room.round()
     assert [event for event, _ in room.said] == ["no answer from the server in [join]: is it its client address?"] * 2
 
 
-def test_members_are_what_was_told() -> None:
+def test_members_are_those_reported() -> None:
     assert news(servers(4), "c1", 1) == [Member(FOUR, "10.0.0.4:8310", "10.0.0.4:8311", key("s4"), True)]

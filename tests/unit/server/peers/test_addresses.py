@@ -119,7 +119,7 @@ def test_where_a_server_is_reached_is_known_after_a_second() -> None:
     assert world.ways.place_of("s2", world.now) == ""
 
 
-def test_who_is_not_reached_is_told_once_with_what_to_do() -> None:
+def test_unreachable_server_is_logged_once_with_advice() -> None:
     world = World(s2=("10.0.0.2",))
     world.pass_time(60)
     (two, why_two, do_two), (three, why_three, do_three) = sorted(world.told)

@@ -67,7 +67,7 @@ def test_a_key_belongs_to_one_server() -> None:
             announced(BETWEEN.members, ONE, taken)
 
 
-def test_who_is_no_member_has_no_key() -> None:
+def test_non_member_has_no_key() -> None:
     assert changed(BEFORE, ChangeKey(sid("s9"), NEW)) is Refusal.UNKNOWN_SERVER
 
 
@@ -94,13 +94,13 @@ def test_others_accept_both_keys_and_then_the_new_one_alone() -> None:
 
 
 @pytest.mark.parametrize("own", [OLD, NEW])
-def test_nobody_speaks_to_a_server_under_its_own_other_key(own: str) -> None:
+def test_server_does_not_connect_to_its_own_other_key(own: str) -> None:
     roster = following(BETWEEN, me=own)
     assert keys(roster) == {key("s1"), key("s3")}
     assert roster.to_ask(listed=False) == {("s1:8311", key("s1")), ("s3:8311", key("s3"))}
 
 
-def test_who_was_away_is_told_of_new_keys_by_others() -> None:
+def test_absent_server_learns_new_keys_from_others() -> None:
     roster = following(BEFORE)
     roster.vouch(AFTERWARDS.members, 9)
     assert keys(roster) == {OLD, NEW, key("s3")}
@@ -159,7 +159,7 @@ def test_the_answer_waits_until_the_server_itself_knows_its_key(desk: Desk) -> N
     until(desk, lambda: bool(desk.told.to(number)))
 
 
-def test_nobody_waits_for_a_server_that_is_down(desk: Desk) -> None:
+def test_rotation_does_not_wait_for_a_server_that_is_down(desk: Desk) -> None:
     """Its key pair may be lost: it can't start before the cluster knows another one."""
     upgrade(desk, 2)
     desk.world.wire.cut = {desk.world.peers[0]}

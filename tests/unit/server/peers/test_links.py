@@ -106,7 +106,7 @@ def heartbeat(sender: ServerId, receiver: ServerId = ONE, term: int = 1) -> Hear
     return Heartbeat(term, sender, receiver, 1, 0, 1)
 
 
-def test_who_is_let_in_is_whom_the_roster_names(room: Room) -> None:
+def test_only_servers_in_the_roster_are_accepted(room: Room) -> None:
     room.links.follow_roster()
     assert room.gate.accepted == {key("s2"), key("s3")}
     room.found(ONE, TWO)
@@ -133,7 +133,7 @@ def test_pieces_of_snapshots_have_a_connection_of_their_own(room: Room) -> None:
     assert [bulk for _, _, bulk in room.sockets.sent] == [True, True, False]
 
 
-def test_a_connection_that_can_not_be_made_is_told_once_and_tried_again(room: Room) -> None:
+def test_failed_connection_is_logged_once_and_retried(room: Room) -> None:
     room.sockets.refused = {ServerId(key("s2")): "no such interface"}
     room.found(ONE, TWO, THREE)
     for refused in (room.sockets.refused, {}):
@@ -173,7 +173,7 @@ def test_servers_that_have_all_moved_are_looked_for_by_the_names_in_join(room: R
     assert tried == {"s2": {"s2:1", "s2.example:1", "all.example:1"}, "s3": {"s3:1", "all.example:1"}}
 
 
-def test_whose_names_stand_in_join(tmp_path: Path) -> None:
+def test_host_names_in_join(tmp_path: Path) -> None:
     join = ("s1", "s2.example.com:8312", "s3=10.0.0.3", "fd00::4", "_coordd._tcp.example.com")
     assert seeds_in(settings(tmp_path, secret="x", join=join)) == [
         ("s2", "s2.example.com"),
@@ -207,7 +207,7 @@ def test_a_hello_names_no_cluster_on_its_envelope(room: Room) -> None:
         ("s4", hello(FOUR), False),
     ],
 )
-def test_what_claims_to_be_somebody_elses_is_dropped_and_counted(
+def test_message_with_a_forged_sender_is_dropped_and_counted(
     room: Room, from_key: str, message: PeerMessage, believed: bool
 ) -> None:
     room.found(ONE, TWO, THREE)
@@ -266,7 +266,7 @@ def test_each_message_goes_where_it_belongs(room: Room) -> None:
     assert heard.calls[-1] == ("heard", key("s3"))
 
 
-def test_rule_60_a_message_is_heard_when_it_is_here_not_when_the_loop_began_to_look(
+def test_rule_60_message_is_timed_on_arrival_not_at_the_start_of_the_poll(
     room: Room,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -290,7 +290,7 @@ def test_rule_60_a_message_is_heard_when_it_is_here_not_when_the_loop_began_to_l
 @pytest.mark.parametrize(
     ("message", "cluster"), [(heartbeat(TWO, sid("s1", 2)), "c1"), (heartbeat(TWO), "c2"), (heartbeat(TWO), "")]
 )
-def test_messages_for_another_life_or_cluster_reach_nobody_and_are_told_once(
+def test_messages_for_another_incarnation_or_cluster_are_dropped_and_logged_once(
     room: Room, message: Heartbeat, cluster: str
 ) -> None:
     room.found(ONE, TWO, THREE)
@@ -313,7 +313,7 @@ def test_before_it_has_a_cluster_a_server_follows_a_listed_one_that_means_it(roo
     assert heard.calls[-1] == ("receive", heartbeat(TWO))
 
 
-def test_rule_77_an_empty_server_votes_for_nobody_before_a_leader_has_spoken(room: Room) -> None:
+def test_rule_77_empty_server_does_not_vote_before_it_hears_a_leader(room: Room) -> None:
     """Nor afterwards, until it has a configuration: it might have promised itself to the founder of another cluster."""
     peers, heard = side(room)
     for message in (RequestVote(2, TWO, ONE, 1, 1), heartbeat(TWO), RequestVote(2, TWO, ONE, 1, 1)):
@@ -329,7 +329,7 @@ def test_rule_77_an_empty_server_votes_for_nobody_before_a_leader_has_spoken(roo
     assert len(heard.calls) == 2
 
 
-def test_a_server_looks_now_and_then_where_it_is_reached_from_outside(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_server_rechecks_its_external_address_periodically(monkeypatch: pytest.MonkeyPatch) -> None:
     room, places = Room(), iter(("127.0.0.1:8310", "10.9.0.1:8310"))
     monkeypatch.setattr(links, "seen_from_outside", lambda known, named: next(places))
     alone = Member(ONE, "127.0.0.1:8310", "127.0.0.1:8311", key("s1"), True)

@@ -80,7 +80,7 @@ def test_members_of_every_configuration_in_force_are_reached() -> None:
     assert set(roster.contacts()) == {key("s2"), key("s3")}
 
 
-def test_who_left_before_this_server_led_is_found_in_earlier_configurations() -> None:
+def test_server_removed_before_this_leadership_is_found_in_earlier_configurations() -> None:
     roster = Roster(key("s1"), [])
     roster.follow([configuration(ONE, TWO)], [TWO, THREE], [configuration(ONE, TWO, THREE)])
     assert roster.keys_of(THREE) == (key("s3"),)
@@ -88,7 +88,7 @@ def test_who_left_before_this_server_led_is_found_in_earlier_configurations() ->
     assert roster.keys_of(THREE) == ()
 
 
-def test_who_is_departing_is_told_so_and_then_no_more(roster: Roster) -> None:
+def test_departing_server_is_notified_for_a_limited_time(roster: Roster) -> None:
     roster.follow([configuration(ONE, TWO)], [TWO, THREE])
     assert roster.keys_of(THREE) == (key("s3"),)
     assert key("s3") in roster.contacts()
@@ -119,7 +119,7 @@ def replacement(old: int, new: int) -> list[Configuration]:
 
 
 @pytest.mark.parametrize(("old", "new"), [(1, 2), (2, 1)])
-def test_of_two_lives_under_one_key_the_later_is_reached(old: int, new: int) -> None:
+def test_later_of_two_incarnations_with_one_key_is_reached(old: int, new: int) -> None:
     first, *later = configurations = replacement(old, new)
     roster = Roster(key("s1"), [])
     for committed, latest in itertools.pairwise(configurations):
@@ -133,7 +133,7 @@ def test_of_two_lives_under_one_key_the_later_is_reached(old: int, new: int) -> 
         assert roster.contacts()[key("s3")] == f"host{new}:1"
 
 
-def test_a_departed_life_is_not_told_so_at_the_address_of_the_one_that_replaced_it() -> None:
+def test_departed_incarnation_is_not_notified_at_its_replacements_address() -> None:
     """By a leader that was elected afterwards."""
     configurations = replacement(1, 2)
     roster = Roster(key("s1"), [])
@@ -157,7 +157,7 @@ def test_a_server_about_to_be_added_may_say_hello_and_nothing_else(roster: Roste
     assert not roster.believes_hello(FOUR, key("s4"))
 
 
-def test_the_hello_of_an_earlier_life_does_not_add_a_server(roster: Roster) -> None:
+def test_hello_of_an_earlier_incarnation_adds_no_server(roster: Roster) -> None:
     roster.greeted(THREE, key("s3"))
     roster.follow([configuration(ONE, TWO)], [])
     roster.expect(contact("s3"))
@@ -166,7 +166,7 @@ def test_the_hello_of_an_earlier_life_does_not_add_a_server(roster: Roster) -> N
     assert roster.identity_under(key("s3")) == sid("s3", 2)
 
 
-def test_however_many_lives_are_claimed_one_is_remembered_for_each_key() -> None:
+def test_one_incarnation_is_remembered_for_each_key() -> None:
     roster = unfounded()
     for life in range(1, 1000):
         roster.greeted(sid("s2", life), key("s2"))
@@ -174,7 +174,7 @@ def test_however_many_lives_are_claimed_one_is_remembered_for_each_key() -> None
     assert len(roster._learned) == 1
 
 
-def test_a_joining_server_believes_those_it_was_told_of() -> None:
+def test_joining_server_trusts_the_members_that_it_was_given() -> None:
     roster = Roster(key("s4"), [])
     assert roster.contacts() == {}
     roster.vouch([member(ONE), member(TWO)], 1)
@@ -182,7 +182,7 @@ def test_a_joining_server_believes_those_it_was_told_of() -> None:
     assert roster.believes(ONE, key("s1"))
 
 
-def test_who_is_vouched_for_counts_like_a_member_until_it_is_no_more(roster: Roster) -> None:
+def test_vouched_server_counts_as_a_member_until_withdrawn(roster: Roster) -> None:
     roster.vouch([member(ONE), member(FOUR)], 9)
     assert roster.contacts() == {key("s2"): "s2:8310", key("s3"): "s3:8310", key("s4"): "s4:8310"}
     assert roster.believes(FOUR, key("s4"))
@@ -194,7 +194,7 @@ def test_who_is_vouched_for_counts_like_a_member_until_it_is_no_more(roster: Ros
     assert not roster.believes(FOUR, key("s4"))
 
 
-def test_nobody_vouches_a_member_of_the_own_configuration_away(roster: Roster) -> None:
+def test_vouching_cannot_remove_a_configured_member(roster: Roster) -> None:
     roster.vouch(
         [Member(TWO, "evil:1", "evil:2", key("s9"), True), Member(THREE, "new:1", "new:2", key("s3"), True)], 9
     )
@@ -203,7 +203,7 @@ def test_nobody_vouches_a_member_of_the_own_configuration_away(roster: Roster) -
     assert roster.contacts()[key("s3")] == "s3:8310"
 
 
-def test_of_two_who_vouch_the_newer_configuration_has_the_address() -> None:
+def test_newer_of_two_vouched_configurations_has_the_address() -> None:
     old, new = member(FOUR), Member(FOUR, "new:1", "new:2", key("s4"), True)
     for first, second in (((old, 5), (new, 9)), ((new, 9), (old, 5))):
         roster = bootstrapped()
@@ -221,7 +221,7 @@ def test_however_many_are_vouched_for_the_last_are_let_in(roster: Roster) -> Non
     assert roster.believes(sid("s5", 999), key("s5"))
 
 
-def test_who_may_be_asked_for_the_members() -> None:
+def test_servers_that_may_be_asked_for_the_members() -> None:
     roster = Roster(key("s1"), [contact("s1"), contact("s8")], {"s2": ("10.9.9.2:1", "10.9.9.2:2")})
     roster.follow([configuration(ONE, TWO)], [])
     roster.vouch([member(ONE), member(FOUR)], 9)
@@ -276,7 +276,7 @@ def test_rule_78_a_server_without_a_configuration_hears_where_those_of_its_file_
     assert roster.contacts() == {key("s2"): "10.9.9.2:1"}  # which has not heard of the move
 
 
-def test_rule_78_nobody_says_where_others_are_reached() -> None:
+def test_rule_78_no_server_sets_the_address_of_another() -> None:
     roster = Roster(key("s1"), [], {"s2": ("10.9.9.2:1", "10.9.9.2:2")})
     roster.follow([configuration(ONE, TWO, THREE)], [])
     roster.greeted(THREE, key("s3"), "10.9.9.3:1")

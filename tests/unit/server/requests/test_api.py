@@ -378,7 +378,7 @@ def test_no_query_shows_what_a_token_may_not_see(refusing: Desk, kind: type, con
 
 
 @pytest.mark.parametrize("kind", BODIES, ids=lambda kind: kind.__name__)
-def test_each_kind_of_request_is_judged(refusing: Desk, kind: type) -> None:
+def test_each_kind_of_request_is_authorized(refusing: Desk, kind: type) -> None:
     body, expected = BODIES[kind]
     number = refusing.ask(body, token=NOBODY)
     answers = refusing.told.to(number)
@@ -395,7 +395,7 @@ def test_an_unknown_token_is_refused_and_never_repeated(refusing: Desk, kind: ty
     assert guess not in repr(refusing.told.bodies)
 
 
-def test_a_denied_writer_is_told_what_is_missing(guarded: Desk) -> None:
+def test_denied_write_names_the_missing_permission(guarded: Desk) -> None:
     body = expect(Error, guarded.answer(write(c.KvPut("other/a", b"2")), token=USER))
     assert body.text == "permission denied: token with AccessorID 'user' lacks permission 'key:write' on \"other/a\""
 
@@ -418,7 +418,7 @@ def test_an_operator_does_not_choose_the_secret_of_a_group(guarded: Desk) -> Non
     assert code(guarded.answer(Read(mirror.ReadCopy("other/", mirror.CopiedTo())), token="x" * 32)) == "denied"
 
 
-def test_anybody_is_told_how_a_server_does_as_etcd_tells_it(guarded: Desk) -> None:
+def test_server_status_for_etcd_needs_no_permission(guarded: Desk) -> None:
     told = expect(Servers, guarded.answer(ServersRequest(state=True)))
     assert told.state is not None
     assert (told.state.applied, told.state.disk_full) == (guarded.world.node.machine.applied, False)
@@ -439,7 +439,7 @@ def test_a_transaction_names_the_steps_that_its_token_may_not_take(guarded: Desk
     assert (shown.result.errors, shown.result.keys) == ((), ())
 
 
-def test_a_transaction_of_too_many_steps_is_refused_before_it_is_judged(make_desk: MakeDesk) -> None:
+def test_transaction_with_too_many_steps_is_refused_before_authorization(make_desk: MakeDesk) -> None:
     desk, steps = make_desk(), (c.Step(),) * 257
     last = desk.world.node.raft.replica.log.last
     assert code(desk.answer(write(c.Transaction(steps)))) == "invalid"
@@ -510,7 +510,7 @@ def test_a_token_that_was_acknowledged_is_not_denied_by_a_server_that_lags(laggi
 
 @pytest.mark.parametrize("credit", [8, 0])
 @pytest.mark.parametrize("kind", [Read, Subscribe])
-def test_who_has_no_valid_token_is_denied_once_that_is_sure(lagging: Desk, kind: type, credit: int) -> None:
+def test_invalid_token_is_denied_once_that_is_certain(lagging: Desk, kind: type, credit: int) -> None:
     query = q.KvGet("mine/a")
     number = lagging.put_in(Read(query, "consistent") if kind is Read else Subscribe(1, query, credit), token="guess")
     catch_up(lagging, put("mine/a"))
@@ -523,7 +523,7 @@ def test_a_default_read_under_a_new_token_is_sent_on_to_the_leader(lagging: Desk
 
 
 @pytest.mark.parametrize("asked", [Subscribe(1, q.KvGet("mine/a")), AgentBeat("n1")], ids=["subscription", "beat"])
-def test_who_is_in_doubt_is_sent_elsewhere_if_the_state_stays_old(lagging: Desk, asked: Body) -> None:
+def test_uncertain_token_is_redirected_if_the_state_stays_stale(lagging: Desk, asked: Body) -> None:
     number = lagging.put_in(asked, token=NEW, budget_ms=3_600_000)
     tell_index(lagging)
     assert lagging.told.to(number) == []
@@ -553,18 +553,18 @@ def wait_for_what_never_comes(desk: Desk, connections: int) -> list[str]:
     return [code(answer) for number in numbers for answer in desk.told.to(number)]
 
 
-def test_strangers_leave_places_to_those_with_a_token(make_desk: MakeDesk) -> None:
+def test_unauthenticated_clients_leave_quota_for_those_with_a_token(make_desk: MakeDesk) -> None:
     desk = make_desk(watches=16)
     desk.ask(write(c.AclBootstrap("root", hashed(ROOT))))
     assert wait_for_what_never_comes(desk, 16) == ["busy"] * 12
     assert code(desk.answer(Subscribe(1, q.KvGet("a")), token=ROOT)) == "View"
 
 
-def test_without_acls_everybody_may_take_what_is_free(make_desk: MakeDesk) -> None:
+def test_without_acls_any_client_may_use_the_free_quota(make_desk: MakeDesk) -> None:
     assert wait_for_what_never_comes(make_desk(watches=16), 16) == []
 
 
-def test_a_doubtful_subscription_that_was_replaced_is_not_judged(lagging: Desk) -> None:
+def test_replaced_unconfirmed_subscription_is_not_authorized(lagging: Desk) -> None:
     number = lagging.put_in(Subscribe(1, q.KvGet("mine/a")), token=NEW)
     again = lagging.put_in(Subscribe(1, q.KvGet("mine/a")), token=USER)
     catch_up(lagging, new_token())
@@ -590,7 +590,7 @@ def test_a_leader_that_may_have_been_deposed_denies_nothing(guarded: Desk, asked
     assert [code(answer) for answer in guarded.told.to(number)] == ["no-leader"]
 
 
-def test_a_denial_is_not_told_when_the_lease_ran_out_over_it(guarded: Desk) -> None:
+def test_denial_is_withheld_if_the_lease_expired_meanwhile(guarded: Desk) -> None:
     machine = guarded.world.node.machine
     authorizer = machine.authorizer
 
@@ -618,7 +618,7 @@ def test_a_write_is_answered_when_it_is_applied(desk: Desk) -> None:
     expect(Written, *desk.told.to(number))
 
 
-def test_a_numbered_write_takes_effect_once(desk: Desk) -> None:
+def test_deduplicated_write_takes_effect_once(desk: Desk) -> None:
     registered = expect(Written, desk.answer(write(c.RegisterClient("me"))))
     client = registered.result.index
     bodies = [desk.answer(write(c.KvPut("a", b"1"), client=client, number=1, lowest=1)) for _ in range(3)]
@@ -628,7 +628,7 @@ def test_a_numbered_write_takes_effect_once(desk: Desk) -> None:
 
 @pytest.mark.parametrize("field", ["client", "number", "lowest"])
 @pytest.mark.parametrize("number", [-1, -(1 << 63), 1 << 63, (1 << 64) - 1])
-def test_numbers_out_of_range_are_refused_and_harm_nobody(desk: Desk, field: str, number: int) -> None:
+def test_out_of_range_numbers_are_refused_without_harm(desk: Desk, field: str, number: int) -> None:
     body = desk.answer(write(c.KvPut("a", b"1"), **{"client": 1, "number": 1, "lowest": 1, field: number}))
     assert code(body) == "invalid"
     assert code(desk.answer(write(c.KvPut("a", b"1")))) == "Written"
@@ -641,7 +641,7 @@ def test_a_deadline_that_has_passed_proposes_nothing(desk: Desk) -> None:
     assert desk.world.node.raft.replica.log.last == last
 
 
-def test_a_write_that_nobody_confirms_is_unknown_at_its_deadline(desk: Desk) -> None:
+def test_unconfirmed_write_has_an_unknown_outcome_at_its_deadline(desk: Desk) -> None:
     desk.world.answering = False
     number = desk.ask(write(c.KvPut("a", b"1")), budget_ms=100)
     assert desk.told.to(number) == []
@@ -669,7 +669,7 @@ def test_an_unreadable_command_is_refused(make_desk: MakeDesk, command: bytes) -
     assert code(make_desk().answer(Write(msgspec.Raw(command)))) == "invalid"
 
 
-def test_rows_of_an_archive_that_nobody_could_read_take_no_room_in_the_log(guarded: Desk) -> None:
+def test_unreadable_archive_rows_take_no_space_in_the_log(guarded: Desk) -> None:
     assert (
         code(guarded.answer(write(archive.BeginRestore("r", archive.ArchiveInfo(1, 1, 0, 1, False))), token=ROOT))
         == "Written"
@@ -708,7 +708,7 @@ def test_no_refusal_is_as_long_as_what_it_refuses(desk: Desk) -> None:
     assert len(denied.text) < 5000
 
 
-def test_a_command_that_grows_when_it_is_encoded_anew_has_the_same_limit(guarded: Desk) -> None:
+def test_command_that_grows_when_reencoded_has_the_same_limit(guarded: Desk) -> None:
     numbers = [0] * 30_000
     raw = msgspec.msgpack.encode(["co", [["n" * (MAX_COMMAND_BYTES - 31_000), [numbers, 0, 0, 0]]]])
     assert len(raw) < MAX_COMMAND_BYTES
@@ -791,7 +791,7 @@ def test_the_largest_registration_of_an_agent_is_taken(guarded: Desk) -> None:
 
 
 @pytest.mark.parametrize("frame", [b"", b"\x00", b"\xff" * 100, encode_request(Request(99, 1, "", 1, Credit(1)))])
-def test_what_is_no_request_is_dropped(desk: Desk, frame: bytes) -> None:
+def test_malformed_request_is_dropped(desk: Desk, frame: bytes) -> None:
     desk.mailbox.frames.append((b"c", frame))
     desk.run()
     assert desk.told.bodies == []
@@ -815,7 +815,7 @@ def test_clients_are_held_up_while_too_many_writes_wait(make_desk: MakeDesk) -> 
     assert [code(body) for body in desk.told.to(number)] == ["Written"]
 
 
-def test_writes_that_get_nowhere_hold_up_no_sign_of_life(make_desk: MakeDesk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stuck_writes_do_not_delay_keepalives(make_desk: MakeDesk, monkeypatch: pytest.MonkeyPatch) -> None:
     """The disks of both followers hang: they store nothing, and keep their leader, which alone can renew a session."""
     desk = make_desk(pending_writes=16)
     desk.write(c.CreateSession("s", "", ttl_ms=10_000, node_checks=()))
@@ -843,7 +843,7 @@ def test_a_session_is_renewed_only_by_a_leader_that_is_sure_of_it(desk: Desk) ->
     assert desk.told.to(number) == [], "nobody confirms that it leads"
 
 
-def test_a_renewal_tells_of_a_forced_release(guarded: Desk) -> None:
+def test_renewal_reports_a_forced_release(guarded: Desk) -> None:
     for session in ("one", "two"):
         for command in (
             c.CreateSession(session, "", ttl_ms=20_000, node_checks=()),
@@ -932,7 +932,7 @@ def test_when_sessions_begin_and_end_only_those_are_looked_at(desk: Desk, monkey
     assert [code(desk.answer(RenewSession(f"s{number}"))) for number in range(3)] == ["Renewed", "not-found", "Renewed"]
 
 
-def test_a_keepalive_tells_whose_subscriptions_are_gone(make_desk: MakeDesk) -> None:
+def test_keepalive_reports_lost_subscriptions(make_desk: MakeDesk) -> None:
     desk = make_desk(watch_idle_ms=5_000)
     desk.ask(Subscribe(1, q.KvGet("a")))
     desk.pass_time(4.0)
@@ -943,7 +943,7 @@ def test_a_keepalive_tells_whose_subscriptions_are_gone(make_desk: MakeDesk) -> 
     assert code(desk.answer(Keepalive())) == "not-found"
 
 
-def test_a_server_that_is_cut_off_sends_its_subscribers_away(desk: Desk) -> None:
+def test_partitioned_server_redirects_its_subscribers(desk: Desk) -> None:
     desk.ask(Subscribe(1, q.KvGet("a")))
     desk.world.depose()
     desk.run()
@@ -981,7 +981,7 @@ def test_a_registration_is_kept_alive_and_expires_in_silence(desk: Desk) -> None
     assert desk.world.node.machine.clients_alive() == [kept]
 
 
-def test_beats_make_a_node_pass_and_their_silence_makes_it_critical(desk: Desk) -> None:
+def test_heartbeats_make_a_node_passing_and_silence_makes_it_critical(desk: Desk) -> None:
     desk.write(c.Register("n1", "10.1.1.1"))
     assert isinstance(desk.answer(AgentBeat("n1")), BeatTaken)
     until(desk, lambda: desk.world.node.machine.nodes_alive() == {"n1": True}, 2.0)
@@ -998,7 +998,7 @@ def test_a_server_moves_by_the_round_trips_that_agents_have_measured_to_it(desk:
 
 
 @pytest.mark.parametrize("servers", [1, 3])
-def test_a_leader_that_stood_still_takes_no_agent_for_dead(make_desk: MakeDesk, servers: int) -> None:
+def test_stalled_leader_marks_no_agent_failed(make_desk: MakeDesk, servers: int) -> None:
     """Its host was suspended, perhaps with all the others on it: it leads on, and heard nobody."""
     desk = make_desk(servers)
     nodes, world = desk.world.node.machine.nodes_alive, desk.world
@@ -1031,7 +1031,7 @@ def test_many_nodes_are_not_all_read_whenever_one_changes(make_desk: MakeDesk, m
     assert 2 <= len(read_at) <= 4
 
 
-def test_a_dead_node_that_registers_again_stays_until_its_first_beat(desk: Desk) -> None:
+def test_dead_node_that_registers_again_stays_until_its_first_heartbeat(desk: Desk) -> None:
     desk.write(c.Register("n1", "10.1.1.1"))
     desk.answer(AgentBeat("n1"))
     nodes = desk.world.node.machine.nodes_alive
@@ -1045,7 +1045,7 @@ def test_a_dead_node_that_registers_again_stays_until_its_first_beat(desk: Desk)
     assert nodes() == {}
 
 
-def test_a_node_that_registers_anew_while_its_status_is_on_the_way_gets_its_check(desk: Desk) -> None:
+def test_node_that_registers_again_during_a_status_update_gets_its_check(desk: Desk) -> None:
     nodes = desk.world.node.machine.nodes_alive
     desk.write(c.Register("n1", "10.1.1.1"))
     desk.answer(AgentBeat("n1"))
@@ -1060,7 +1060,7 @@ def test_a_node_that_registers_anew_while_its_status_is_on_the_way_gets_its_chec
     assert nodes() == {"n1": True}
 
 
-def test_beats_go_on_to_the_leader_and_are_not_kept_for_a_later_one(desk: Desk) -> None:
+def test_heartbeats_are_forwarded_to_the_leader_and_not_kept_for_a_later_one(desk: Desk) -> None:
     for node in ("n1", "n2"):
         desk.write(c.Register(node, "10.1.1.1"))
     desk.world.depose(5)
@@ -1076,7 +1076,7 @@ def test_beats_go_on_to_the_leader_and_are_not_kept_for_a_later_one(desk: Desk) 
     ]
 
 
-def test_beats_that_reach_no_leader_are_refused(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_heartbeats_that_reach_no_leader_are_refused(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
     """An agent turns to another server then."""
     desk.write(c.Register("n1", "10.1.1.1"))
     desk.world.depose(5)
@@ -1114,7 +1114,7 @@ def test_an_agent_claims_its_node_once_the_cluster_knows_runs(desk: Desk) -> Non
     assert isinstance(desk.answer(AgentBeat("n1", "id-1", "r1")), BeatTaken)
 
 
-def test_a_beat_counts_only_for_the_agent_that_has_the_node(desk: Desk) -> None:
+def test_heartbeat_counts_only_for_the_agent_that_owns_the_node(desk: Desk) -> None:
     raise_level(desk)
     assert code(desk.answer(AgentBeat("n1", "id-1", "r1"))) == "not-found", "the agent would not register it again"
     desk.write(c.Register("n1", "10.1.1.1", "id-1", run=c.AgentRun("r1")))
@@ -1124,7 +1124,7 @@ def test_a_beat_counts_only_for_the_agent_that_has_the_node(desk: Desk) -> None:
     assert code(desk.answer(AgentBeat("n1", "id-1", "copy"))) == "conflict"
 
 
-def test_the_time_of_locks_goes_on_without_any_other_command(desk: Desk) -> None:
+def test_lock_timeouts_advance_without_other_commands(desk: Desk) -> None:
     for session in ("one", "two"):
         desk.write(c.CreateSession(session, "", ttl_ms=60_000, lock_delay_ms=2_000, node_checks=()))
     desk.write(c.LockAcquire("l", "one"))
@@ -1158,7 +1158,7 @@ def test_locks_whose_delay_ends_at_once_are_all_granted_though_one_command_frees
 # --- about the cluster ------------------------------------------------------------------------------------------------
 
 
-def test_servers_and_info_are_told(desk: Desk) -> None:
+def test_servers_and_info_requests_are_answered(desk: Desk) -> None:
     servers, info = desk.answer(ServersRequest()), desk.answer(InfoRequest())
     assert isinstance(servers, Servers)
     assert (servers.cluster_id, servers.cluster_name) == ("c1", "test")
@@ -1245,7 +1245,7 @@ def test_a_session_without_a_node_is_its_tokens_alone(guarded: Desk) -> None:
     "command",
     [c.AclBootstrap("again", bytes(32)), acl.AclStart("again", bytes(32)), acl.AclEnrol("a", bytes(32), "n9")],
 )
-def test_strangers_can_put_nothing_into_the_log(guarded: Desk, command: c.Command) -> None:
+def test_unauthenticated_clients_cannot_write_to_the_log(guarded: Desk, command: c.Command) -> None:
     last = guarded.world.node.raft.replica.log.last
     for client in (0, 77):
         body = expect(
@@ -1256,7 +1256,7 @@ def test_strangers_can_put_nothing_into_the_log(guarded: Desk, command: c.Comman
     assert guarded.world.node.raft.replica.log.last == last
 
 
-def test_a_stranger_who_ends_no_session_puts_nothing_into_the_log(guarded: Desk) -> None:
+def test_unauthenticated_destroy_of_no_session_adds_no_log_entry(guarded: Desk) -> None:
     """That needs no permission, as with Consul. Whoever may write something may have asked for that session just before."""
     last = guarded.world.node.raft.replica.log.last
     for token, written in (("", 0), (ROOT, 1)):

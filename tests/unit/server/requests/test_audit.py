@@ -35,7 +35,7 @@ def told(lines: list[bytes]) -> list[dict[str, Any]]:
     return [{name: value for name, value in one.items() if name not in ("time", "index")} for one in found]
 
 
-def test_changes_and_denials_are_written_with_who_and_what(make_desk: MakeDesk) -> None:
+def test_changes_and_denials_are_logged_with_caller_and_request(make_desk: MakeDesk) -> None:
     lines: list[bytes] = []
     desk = audited(make_desk, lines)
     desk.answer(write(c.KvPut("mine/a", b"a value")), token=USER)
@@ -115,7 +115,7 @@ def test_a_link_stays_one_and_the_files_are_rotated_where_it_leads_to(tmp_path: 
     }
 
 
-def test_a_file_that_can_not_be_renamed_is_copied_and_emptied(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_file_that_cannot_be_renamed_is_copied_and_truncated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """As one that is mounted into a container."""
     path, rename = tmp_path / "audit", os.replace
 
@@ -155,7 +155,7 @@ def test_a_pipe_is_written_to_and_never_waited_for(tmp_path: Path) -> None:
     assert [one.name for one in tmp_path.iterdir()] == ["audit"]
 
 
-def test_a_file_that_was_moved_away_is_begun_anew(tmp_path: Path) -> None:
+def test_moved_file_is_recreated(tmp_path: Path) -> None:
     file = AuditFile(tmp_path / "audit", 1000, 1)
     file._append(b"one\n")
     (tmp_path / "audit").rename(tmp_path / "moved")
@@ -177,7 +177,7 @@ def test_lines_that_a_full_disk_does_not_take_are_counted(tmp_path: Path, monkey
     assert second == b"later"
 
 
-def test_a_folder_that_is_not_there_is_told_at_the_start(tmp_path: Path) -> None:
+def test_missing_directory_is_reported_at_the_start(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"audit\.file"):
         AuditFile(tmp_path / "none" / "audit", 1000, 1)
 
@@ -197,7 +197,7 @@ def test_a_check_refuses_the_files_that_a_start_would(tmp_path: Path) -> None:
     assert not (tmp_path / "new").exists()
 
 
-def test_what_is_asked_elsewhere_is_told_as_it_would_be_here(make_desk: MakeDesk) -> None:
+def test_forwarded_request_is_logged_like_a_local_one(make_desk: MakeDesk) -> None:
     lines: list[bytes] = []
     desk = audited(make_desk, lines)
     desk.answer(elsewhere("dc2", write(c.KvPut("a", b"a value"))), token="of dc2")

@@ -32,7 +32,7 @@ def code(body: ReplyBody) -> str:
     return body.code if isinstance(body, Error) else ""
 
 
-def test_portions_come_in_order_and_the_last_one_again(desk: Desk) -> None:
+def test_chunks_come_in_order_and_the_last_one_can_be_repeated(desk: Desk) -> None:
     first = chunk(desk.answer(SaveRequest()))
     assert first.info.index == desk.world.node.machine.applied
     second = chunk(desk.answer(SaveRequest(first.save, 1)))
@@ -54,7 +54,7 @@ def test_there_are_few_at_once(desk: Desk) -> None:
     assert desk.answer(SaveRequest(stale=True)).save  # type: ignore[union-attr]
 
 
-def test_none_lasts_for_ever(desk: Desk) -> None:
+def test_abandoned_save_expires(desk: Desk) -> None:
     save = chunk(desk.answer(SaveRequest(stale=True))).save
     for _ in range(int(LONGEST_SECONDS / IDLE_SECONDS) + 1):
         assert chunk(desk.answer(SaveRequest(save)))

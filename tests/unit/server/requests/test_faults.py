@@ -41,7 +41,7 @@ def broken(*given: object) -> None:
     raise RecursionError("planted")
 
 
-def test_a_request_that_raises_is_answered_counted_and_told_once(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_request_that_raises_is_answered_counted_and_logged_once(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
     facts: list[LogEvent] = []
     desk.world.node.on_fact = facts.append
     waits = desk.ask(Read(KvGet("k"), index=desk.world.node.machine.applied, wait_ms=5000))
@@ -69,7 +69,7 @@ def test_a_program_that_contradicts_itself_ends(desk: Desk, monkeypatch: pytest.
         desk.ask(Read(KvGet("a"), "consistent"))
 
 
-def test_a_leader_outlives_a_fault_of_its_own_duties(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_leader_survives_an_internal_error_in_its_duties(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(desk.duties, "tick", broken)
     desk.pass_time(0.1)
     assert desk.world.observed.requests_failed
@@ -118,7 +118,7 @@ def test_what_others_could_not_read_is_not_written(upgraded: Desk, command: Comm
     assert upgraded.world.node.raft.replica.log.last == last
 
 
-def test_a_leader_keeps_to_the_bounds_of_a_field_but_lets_agents_tell_what_they_had(
+def test_leader_enforces_field_bounds_but_accepts_existing_values_from_agents(
     upgraded: Desk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     bounded = tuple(

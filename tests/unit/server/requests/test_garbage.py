@@ -52,14 +52,14 @@ def with_a_field_too_many(frame: bytes) -> bytes:
     return bytes([frame[0] + 1]) + frame[1:] + NESTED
 
 
-def test_a_token_that_is_no_text_is_dropped(desk: Desk) -> None:
+def test_token_that_is_not_a_string_is_dropped(desk: Desk) -> None:
     frame = encode_request(Request(PROTOCOL_VERSION, 1, "abc", 1000, ServersRequest()))
     desk.mailbox.frames.append((b"c", frame.replace(b"abc", NO_UTF8)))
     desk.run()
     assert isinstance(desk.answer(ServersRequest()), Servers), "it goes on answering"
 
 
-def test_a_command_with_a_key_that_is_no_text_or_a_field_too_many_is_invalid(desk: Desk) -> None:
+def test_command_with_a_non_string_key_or_an_extra_field_is_invalid(desk: Desk) -> None:
     """The latter would be logged as it is, and could mean something to a later version."""
     command = encode(KvPut("abc", b"v"))
     longer = msgspec.msgpack.encode([*msgspec.msgpack.decode(command), "from the future"])
@@ -132,7 +132,7 @@ def test_an_answer_too_large_for_a_frame_becomes_an_error() -> None:
     assert (reply.id, reply.body.code) == (7, "invalid")
 
 
-def test_a_read_whose_answer_finds_no_room_may_be_tried_again() -> None:
+def test_read_whose_answer_does_not_fit_the_send_buffer_may_be_retried() -> None:
     """Its client would wait in vain. To a subscriber an error is the end: a view waits for room."""
     socket = Socket(room=1000)
     answers = ClientAnswers(socket, ServerMetrics())  # type: ignore[arg-type]

@@ -42,7 +42,7 @@ def put_many(desk: Desk, number: int) -> int:
     return desk.world.node.machine.applied
 
 
-def test_a_tree_is_deleted_in_portions_and_once(desk: Desk) -> None:
+def test_tree_is_deleted_in_chunks_and_once(desk: Desk) -> None:
     registered = expect(Written, desk.answer(write(RegisterClient())))
     client = registered.result.index
     before = put_many(desk, 23)
@@ -65,7 +65,7 @@ def test_a_tree_is_deleted_in_portions_and_once(desk: Desk) -> None:
     assert (forgotten.result.code, count(desk, "kv")) == ("unknown-client", 24)
 
 
-def test_whoever_logged_in_by_a_method_goes_before_it(desk: Desk) -> None:
+def test_tokens_of_an_auth_method_are_deleted_before_it(desk: Desk) -> None:
     desk.write(AclStart("root", b"\1" * 32))
     root = desk.world.node.machine.row_counts["tokens"]
     machine = desk.world.node.machine
@@ -80,7 +80,7 @@ def test_whoever_logged_in_by_a_method_goes_before_it(desk: Desk) -> None:
     assert (count(desk, "tokens"), logged(desk, AclExpireTokens, before)) == (root, 3)
 
 
-def test_the_leader_goes_on_until_all_sessions_have_ended(desk: Desk) -> None:
+def test_leader_continues_until_all_sessions_have_expired(desk: Desk) -> None:
     for number in range(8):
         name = f"s{number}"
         desk.write(CreateSession(name, "", ttl_ms=1_000, behavior="delete", lock_delay_ms=0, node_checks=()))

@@ -22,7 +22,7 @@ def code(body: Any) -> str:
 
 
 @pytest.mark.parametrize("in_memory", [True, False])
-def test_the_entries_behind_a_backup_in_order(desk: Desk, *, in_memory: bool) -> None:
+def test_entries_after_a_backup_come_in_order(desk: Desk, *, in_memory: bool) -> None:
     desk.answer(write(KvPut("a", b"1")))
     info = desk.answer(SaveRequest(whole=True)).info  # type: ignore[union-attr]
     assert followed(desk, info.index, info.term).entries == ()
@@ -58,20 +58,20 @@ def test_another_history_is_a_conflict(desk: Desk) -> None:
     assert code(desk.answer(FollowLog(applied + 1, 1))) == "conflict"
 
 
-def test_a_log_that_was_cut_is_told(desk: Desk) -> None:
+def test_compacted_log_is_reported(desk: Desk) -> None:
     desk.answer(write(KvPut("a", b"1")))
     log = desk.world.node.raft.replica.log
     log.compacted(log.last - 1, log.term(log.last - 1) or 0)
     assert code(desk.answer(FollowLog(0, 0))) == "not-found"
 
 
-def test_only_a_leader_tells(desk: Desk) -> None:
+def test_only_a_leader_answers(desk: Desk) -> None:
     desk.world.depose()
     desk.run()
     assert code(desk.answer(FollowLog(0, 0))) == "not-leader"
 
 
-def test_times_are_told_by_the_leaders_clock_where_replicated_time_is_behind(desk: Desk) -> None:
+def test_times_follow_the_leaders_clock_when_replicated_time_lags(desk: Desk) -> None:
     """It follows a clock that was set an hour ahead at a hundredth of the pace."""
     desk.answer(write(KvPut("a", b"1")))
     desk.wall += 3600

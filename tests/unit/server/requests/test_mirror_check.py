@@ -31,13 +31,13 @@ def raw(body: ReplyBody) -> msgspec.Raw:
     ("code", "kind"),
     [("no-leader", BusyError), ("no-path", NoPathError), ("outcome-unknown", NoPathError), ("denied", ConflictError)],
 )
-def test_whoever_follows_hears_the_reason_of_the_other_side(code: str, kind: type) -> None:
+def test_follow_reports_the_reason_of_the_remote_side(code: str, kind: type) -> None:
     fault = told(Error(code, "its reason"))
     assert type(fault) is kind
     assert "dc1" in str(fault)
     assert "its reason" in str(fault)
 
 
-def test_what_can_be_copied_is_followed() -> None:
+def test_readable_prefix_is_followed() -> None:
     assert told(raw(Ok())) is None
     assert isinstance(told(msgspec.Raw(b"\xc1")), ConflictError)

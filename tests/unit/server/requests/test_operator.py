@@ -62,7 +62,7 @@ def names(desk: Desk) -> list[str]:
 # --- founding ---------------------------------------------------------------------------------------------------------
 
 
-def test_founding_waits_for_the_others_and_names_who_is_missing(make_desk: MakeDesk) -> None:
+def test_bootstrap_waits_for_the_others_and_names_the_missing_servers(make_desk: MakeDesk) -> None:
     desk = make_desk(bootstrapped=False)
     desk.operator.awaited = lambda: ["s2", "s3"]
     number = desk.ask(BootstrapRequest(), budget_ms=1_000)
@@ -73,7 +73,7 @@ def test_founding_waits_for_the_others_and_names_who_is_missing(make_desk: MakeD
     assert "s2, s3" in text(body)
 
 
-def test_the_end_of_founding_is_told_to_all_who_asked(make_desk: MakeDesk) -> None:
+def test_all_callers_are_answered_when_bootstrap_ends(make_desk: MakeDesk) -> None:
     desk = make_desk(bootstrapped=False)
     first, second = desk.ask(BootstrapRequest()), desk.ask(BootstrapRequest())
     desk.operator.bootstrapped()
@@ -81,17 +81,17 @@ def test_the_end_of_founding_is_told_to_all_who_asked(make_desk: MakeDesk) -> No
     assert [code(body) for number in (first, second) for body in desk.told.to(number)] == ["Ok", "Ok"]
 
 
-def test_a_second_founding_is_refused(make_desk: MakeDesk) -> None:
+def test_second_bootstrap_is_refused(make_desk: MakeDesk) -> None:
     assert code(make_desk().answer(BootstrapRequest())) == "conflict"
 
 
-def test_who_is_to_join_does_not_found(make_desk: MakeDesk) -> None:
+def test_server_configured_to_join_does_not_bootstrap(make_desk: MakeDesk) -> None:
     desk = make_desk(bootstrapped=False)
     desk.roster._listed = {}
     assert "[join]" in text(desk.answer(BootstrapRequest()))
 
 
-def test_before_founding_the_list_is_that_of_the_file(make_desk: MakeDesk) -> None:
+def test_server_list_before_bootstrap_comes_from_the_file(make_desk: MakeDesk) -> None:
     desk = make_desk(bootstrapped=False)
     assert names(desk) == ["s1", "s2", "s3"]
     desk.roster.vouch([member(sid("s7"))], 9)  # of use to clients of a server that waits to join
@@ -155,7 +155,7 @@ def test_a_standby_is_added_at_feature_level_2_and_takes_the_place_of_a_dead_vot
     until(desk, lambda: voters() == (desk.world.me, two, FOUR))
 
 
-def test_who_does_not_say_hello_is_not_added_and_expected_no_more(desk: Desk) -> None:
+def test_server_that_sends_no_hello_is_not_added_and_no_longer_expected(desk: Desk) -> None:
     number = desk.ask(adding(), budget_ms=1_000)
     desk.pass_time(1.1)
     (body,) = desk.told.to(number)
@@ -165,7 +165,7 @@ def test_who_does_not_say_hello_is_not_added_and_expected_no_more(desk: Desk) ->
     assert names(desk) == ["s1", "s2", "s3"]
 
 
-def test_the_hello_of_an_earlier_life_adds_nobody(desk: Desk) -> None:
+def test_hello_of_an_earlier_incarnation_adds_no_server(desk: Desk) -> None:
     desk.roster.greeted(FOUR, key("s4"))
     number = desk.ask(adding(), budget_ms=1_000)
     desk.pass_time(1.1)
@@ -253,14 +253,14 @@ def test_several_servers_are_removed_in_one_change(desk: Desk) -> None:
     assert desk.world.node.raft.replica.configuration_index == before + 2
 
 
-def test_a_removal_that_is_not_finished_says_that_it_goes_on(desk: Desk) -> None:
+def test_unfinished_removal_reports_that_it_continues(desk: Desk) -> None:
     desk.world.answering = False
     number = desk.ask(RemoveServersRequest(("s3",)), budget_ms=200)
     desk.pass_time(0.25)
     assert [code(body) for body in desk.told.to(number)] == ["outcome-unknown"]
 
 
-def test_nobody_unknown_is_removed(desk: Desk) -> None:
+def test_unknown_server_is_not_removed(desk: Desk) -> None:
     body = desk.answer(RemoveServersRequest(("s3", "s9")))
     assert code(body) == "not-found"
     assert "s9" in text(body)
@@ -355,7 +355,7 @@ def test_where_a_name_is_gone_clients_get_the_address_at_which_the_server_is_hea
     assert "s2: the name s2 can't be resolved; clients are told 10.0.0.2:2" in health.advice
 
 
-def test_the_leader_itself_tells_the_cluster_where_a_server_has_moved(desk: Desk) -> None:
+def test_leader_records_the_new_address_of_a_moved_server(desk: Desk) -> None:
     for server in desk.world.peers:
         desk.levels.heard(key(server_name(server)), hello(server))
     desk.world.wire.place_of = lambda member, now: "10.9.9.3:8310" if member.name == "s3" else member.raft_address
@@ -375,7 +375,7 @@ def test_the_leader_is_where_the_others_reach_it(desk: Desk) -> None:
 
 
 @pytest.mark.parametrize("odd", ["nonsense", "10.9.9.2", "10.9.9.2:0", "host:8310", "::1:8310"])
-def test_a_hello_that_tells_no_numeric_address_neither_moves_nor_ends_the_leader(desk: Desk, odd: str) -> None:
+def test_hello_without_a_numeric_address_neither_moves_a_server_nor_crashes_the_leader(desk: Desk, odd: str) -> None:
     upgrade(desk)
     for server, place in zip(desk.world.peers, (odd, "10.9.9.1:8310"), strict=True):
         desk.levels.heard(key(server_name(server)), msgspec.structs.replace(hello(server), reached_at=place))
@@ -437,12 +437,12 @@ def test_a_single_server_says_at_once_that_no_other_can_lead(make_desk: MakeDesk
     assert code(make_desk(1).answer(TransferRequest())) == "conflict"
 
 
-def test_leadership_is_not_handed_to_who_has_it(make_desk: MakeDesk) -> None:
+def test_transfer_to_the_current_leader_is_refused(make_desk: MakeDesk) -> None:
     assert code(make_desk().answer(TransferRequest("s1"))) == "conflict"
 
 
 @pytest.mark.parametrize("body", [adding(), RemoveServersRequest(("s3",)), MoveServerRequest("s3"), TransferRequest()])
-def test_a_follower_names_the_leader_and_a_fresh_leader_asks_for_patience(desk: Desk, body: Any) -> None:
+def test_follower_names_the_leader_and_a_new_leader_reports_busy(desk: Desk, body: Any) -> None:
     desk.world.depose()
     answer = expect(Error, desk.answer(body))
     assert (answer.code, answer.hint) == ("not-leader", "10.0.0.2:8311")
@@ -485,7 +485,7 @@ def test_the_newest_entries_are_shown(desk: Desk) -> None:
 
 
 @pytest.mark.parametrize("first", [1 << 40, (1 << 64) - 1])
-def test_what_lies_behind_the_end_is_empty_and_is_not_asked_of_the_disk(desk: Desk, first: int) -> None:
+def test_range_after_the_end_is_empty_and_not_read_from_disk(desk: Desk, first: int) -> None:
     desk.world.disk.seen.clear()
     assert desk.answer(LogRequest(first=first)) == LogTail(())
     assert not [job for job in desk.world.disk.seen if isinstance(job, ReadLog)]
@@ -515,7 +515,7 @@ def oldest(desk: Desk) -> tuple[Any, Any]:
     return body.figures["oldest_index"], body.figures["oldest_entry_age_s"]
 
 
-def test_rule_83_the_age_of_the_oldest_entry_is_told(desk: Desk) -> None:
+def test_rule_83_age_of_the_oldest_entry_is_reported(desk: Desk) -> None:
     assert oldest(desk) == (1, -1.0)  # nothing but Raft's own entries so far
     desk.write(KvPut("a", b"1"))
     stamped = desk.world.node.machine.state_time / 1e9

@@ -67,7 +67,7 @@ def test_the_term_at_the_index_decides(told: Told, proposals: Proposals) -> None
     assert len(proposals) == 0
 
 
-def test_nobody_is_answered_twice(told: Told, proposals: Proposals) -> None:
+def test_no_client_is_answered_twice(told: Told, proposals: Proposals) -> None:
     add(proposals, 1)
     proposals.proposed(Accepted(5, 1, 7), "")
     proposals.applied(batch(5, 7), 0.0)
@@ -76,7 +76,7 @@ def test_nobody_is_answered_twice(told: Told, proposals: Proposals) -> None:
     assert told.codes() == [(1, "Written")]
 
 
-def test_own_proposals_are_answered_to_nobody_and_counted_in_the_order(told: Told, proposals: Proposals) -> None:
+def test_own_proposals_get_no_reply_and_count_in_the_order(told: Told, proposals: Proposals) -> None:
     refusals: list[str] = []
     add(proposals, 1)
     proposals.add_own(b"own", lambda: refusals.append("own"))

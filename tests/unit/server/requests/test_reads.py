@@ -91,7 +91,7 @@ def test_what_only_a_leader_can_answer_waits_for_the_end_of_an_election(leaderle
     ] * 2
 
 
-def test_who_is_elected_answers_what_has_waited(leaderless: Desk) -> None:
+def test_new_leader_answers_the_waiting_reads(leaderless: Desk) -> None:
     number = leaderless.ask(write(KvPut("a", b"1")))
     leaderless.lead()
     leaderless.run()
@@ -99,7 +99,7 @@ def test_who_is_elected_answers_what_has_waited(leaderless: Desk) -> None:
     assert value(get(leaderless)) == b"1"
 
 
-def test_nobody_waits_long_for_a_leader_nor_with_much(leaderless: Desk) -> None:
+def test_wait_for_a_leader_is_bounded_in_time_and_bytes(leaderless: Desk) -> None:
     assert code(leaderless.answer(write(KvPut("a", bytes(20_000))))) == "not-leader"
     number = leaderless.ask(write(KvPut("a", b"1")))
     leaderless.world.now += 0.49
@@ -118,7 +118,7 @@ def test_a_server_without_a_cluster_says_how_to_found_one(leaderless: Desk, monk
         assert (answer.code, "operator raft bootstrap" in answer.text) == ("no-leader", True)
 
 
-def test_the_number_of_those_who_wait_for_a_leader_is_bounded(leaderless: Desk) -> None:
+def test_number_of_reads_waiting_for_a_leader_is_bounded(leaderless: Desk) -> None:
     numbers = [leaderless.put_in(Read(KvGet("a"))) for _ in range(4097)]
     while leaderless.mailbox.frames:
         leaderless.side.take_in(leaderless.clock)
@@ -151,7 +151,7 @@ def slow_queries(desk: Desk, seconds: float) -> list[Query]:
     ],
     ids=["requests", "confirmed reads", "watches"],
 )
-def test_rule_101_a_turn_ends_in_time_whatever_is_asked_and_the_next_goes_on(
+def test_rule_101_loop_iteration_ends_in_time_and_the_next_one_continues(
     make_desk: MakeDesk, ask: Callable[[int], Body]
 ) -> None:
     """A heartbeat is due meanwhile."""
@@ -177,7 +177,7 @@ def test_what_many_ask_of_one_state_is_looked_up_once(make_desk: MakeDesk) -> No
     assert asked == [KvGet("a")] * 2
 
 
-def test_agents_with_tokens_of_their_own_share_a_look_unless_their_rights_hide_something(make_desk: MakeDesk) -> None:
+def test_agents_with_their_own_tokens_share_a_query_unless_permissions_hide_something(make_desk: MakeDesk) -> None:
     desk = make_desk(1)
 
     def done(command: Command, token: str = "root") -> None:
@@ -197,7 +197,7 @@ def test_agents_with_tokens_of_their_own_share_a_look_unless_their_rights_hide_s
     assert asked == [query] * 4
 
 
-def test_who_asks_for_ever_more_reads_keeps_no_change_from_those_who_watch(make_desk: MakeDesk) -> None:
+def test_flood_of_reads_does_not_delay_watchers(make_desk: MakeDesk) -> None:
     desk = make_desk(1)
     numbers = [desk.put_in(Subscribe(1, KvGet("a")), connection=b"%d" % number) for number in range(40)]
     desk.run()
@@ -212,7 +212,7 @@ def test_who_asks_for_ever_more_reads_keeps_no_change_from_those_who_watch(make_
     assert asked.count(KvGet("a")) == 1
 
 
-def test_what_was_looked_up_is_shown_to_nobody_with_other_rights(make_desk: MakeDesk) -> None:
+def test_cached_result_is_not_shown_to_a_token_with_other_permissions(make_desk: MakeDesk) -> None:
     desk = make_desk(1)
     desk.write(KvPut("a", b"1"))
     desk.ask(write(AclBootstrap("root", sha256(b"root").digest())))
@@ -221,7 +221,7 @@ def test_what_was_looked_up_is_shown_to_nobody_with_other_rights(make_desk: Make
     assert shown == [b"1", None, b"1", None]
 
 
-def test_a_write_that_was_judged_again_is_proposed_in_the_same_turn(make_desk: MakeDesk) -> None:
+def test_reauthorized_write_is_proposed_in_the_same_iteration(make_desk: MakeDesk) -> None:
     """Else it waits until something else ends the loop's sleep."""
     desk = make_desk(1)
     desk.ask(write(AclBootstrap("root", sha256(b"root").digest())))
@@ -303,7 +303,7 @@ def test_a_read_under_the_lease_waits_for_what_is_committed(desk: Desk) -> None:
     assert value(body) == b"new"
 
 
-def test_without_room_for_what_is_committed_only_stale_reads_go_on(
+def test_only_stale_reads_continue_without_space_for_committed_entries(
     make_desk: MakeDesk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     desk = make_desk(1)
@@ -402,7 +402,7 @@ def test_without_any_leader_a_consistent_read_says_so(make_desk: MakeDesk) -> No
     assert code(get(make_desk(lead=False), consistency="consistent")) == "no-leader"
 
 
-def test_too_many_waiting_reads_are_busy_and_room_comes_back(make_desk: MakeDesk) -> None:
+def test_too_many_waiting_reads_are_busy_until_capacity_returns(make_desk: MakeDesk) -> None:
     desk = make_desk(pending_reads=64)
     desk.world.answering = False
     numbers = [desk.put_in(Read(KvGet("a"), "consistent")) for _ in range(17)]
@@ -482,7 +482,7 @@ def test_a_blocking_read_waits_for_a_change_of_its_own(desk: Desk, consistency: 
     assert len(desk.side.watches) == 0
 
 
-def test_who_waits_for_a_key_hears_of_a_write_before_its_writer(desk: Desk) -> None:
+def test_watcher_of_a_key_hears_of_a_write_before_its_writer(desk: Desk) -> None:
     """Kubernetes' API server would otherwise work with what it has cached, and have its next write refused."""
     desk.write(KvPut("k", b"1"))
     waiting = desk.ask(Read(KvGet("k"), index=desk.world.node.machine.applied, wait_ms=5_000), connection=b"w")
@@ -557,7 +557,7 @@ def test_the_longest_wait_is_the_servers(make_desk: MakeDesk) -> None:
     assert len(desk.told.to(number)) == 1
 
 
-def test_a_blocking_read_of_a_leader_goes_on_to_its_successor(desk: Desk) -> None:
+def test_blocking_read_moves_on_to_the_leaders_successor(desk: Desk) -> None:
     number = desk.ask(Read(KvGet("a"), index=index_of(desk), wait_ms=60_000), budget_ms=60_000)
     stale = desk.ask(Read(KvGet("a"), "stale", 0, index_of(desk), 60_000), budget_ms=60_000)
     desk.world.depose()
@@ -579,7 +579,7 @@ def test_a_blocking_read_that_waits_for_the_state_when_leadership_goes_is_sent_o
 
 
 @pytest.mark.parametrize("asleep", [True, False])
-def test_a_consistent_blocking_read_hears_that_its_server_is_cut_off(make_desk: MakeDesk, asleep: bool) -> None:
+def test_consistent_blocking_read_learns_that_its_server_is_partitioned(make_desk: MakeDesk, asleep: bool) -> None:
     """No change would ever wake it there. If it is not asleep yet, it waits for the state."""
     desk = make_desk(lead=False)
     world = desk.world
@@ -652,7 +652,7 @@ def test_without_credit_a_subscriber_gets_one_view_of_many_changes(desk: Desk) -
     assert shown[2].previous == shown[1].index
 
 
-def test_a_view_that_finds_no_room_comes_with_the_next_sign_of_life(desk: Desk) -> None:
+def test_view_that_did_not_fit_is_resent_after_the_next_keepalive(desk: Desk) -> None:
     number = desk.ask(Subscribe(4, KvGet("a")))
     desk.told.deaf.add(b"c")
     desk.ask(write(KvPut("a", b"1")), connection=b"other")
@@ -665,7 +665,7 @@ def test_a_view_that_finds_no_room_comes_with_the_next_sign_of_life(desk: Desk) 
     assert shown[1].previous == shown[0].index
 
 
-def test_a_view_that_finds_no_room_comes_when_there_is_some(desk: Desk) -> None:
+def test_view_that_did_not_fit_is_resent_when_there_is_capacity(desk: Desk) -> None:
     number = desk.ask(Subscribe(4, KvGet("a")))
     desk.told.deaf.add(b"c")
     desk.ask(write(KvPut("a", b"1")), connection=b"other")
@@ -675,7 +675,7 @@ def test_a_view_that_finds_no_room_comes_when_there_is_some(desk: Desk) -> None:
     assert [value(view) for view in views(desk, number)] == [None, b"1"]
 
 
-def test_where_one_view_finds_no_room_no_others_are_made(desk: Desk) -> None:
+def test_no_further_views_are_built_for_a_congested_connection(desk: Desk) -> None:
     numbers = [desk.ask(Subscribe(n, KvList("a" * n))) for n in range(5)]
     desk.told.deaf.add(b"c")
     asked = slow_queries(desk, 0.0)
@@ -686,7 +686,7 @@ def test_where_one_view_finds_no_room_no_others_are_made(desk: Desk) -> None:
     assert [[value(view) for view in views(desk, number)] for number in numbers] == [[None, b"1"]] * 5
 
 
-def test_an_end_that_finds_no_room_is_told_with_the_next_sign_of_life(desk: Desk) -> None:
+def test_end_that_did_not_fit_is_sent_after_the_next_keepalive(desk: Desk) -> None:
     """Others of the same connection live on, so that its client has no other reason to subscribe anew."""
     desk.ask(write(AclBootstrap("root", sha256(b"root").digest())))
     desk.ask(write(AclPutToken("user", sha256(b"user").digest(), (), "", True)), token="root")
@@ -701,7 +701,7 @@ def test_an_end_that_finds_no_room_is_told_with_the_next_sign_of_life(desk: Desk
     assert len(desk.side.watches) == 1
 
 
-def test_an_end_without_credit_that_finds_no_room_is_told_when_there_is_credit(desk: Desk) -> None:
+def test_end_without_credit_that_did_not_fit_is_sent_when_there_is_credit(desk: Desk) -> None:
     """A subscription that comes from another server, whose views are still unread, begins without credit."""
     desk.ask(write(AclBootstrap("root", sha256(b"root").digest())))
     desk.ask(Subscribe(3, KvGet("a")), token="root")
@@ -719,7 +719,7 @@ def test_an_end_without_credit_that_finds_no_room_is_told_when_there_is_credit(d
     assert len(desk.side.watches) == 1
 
 
-def test_whoever_does_not_read_is_evaluated_for_no_more(desk: Desk) -> None:
+def test_slow_subscriber_is_no_longer_evaluated(desk: Desk) -> None:
     desk.ask(Subscribe(4, KvGet("a")))
     desk.told.deaf.add(b"c")
     desk.ask(write(KvPut("a", b"1")), connection=b"other")
@@ -751,7 +751,7 @@ def test_what_a_client_waits_for_ends_when_it_is_gone_or_gives_up(desk: Desk) ->
     assert len(desk.side.watches) == 0
 
 
-def test_how_far_the_timeline_was_searched_is_no_change_for_those_who_see_nothing() -> None:
+def test_timeline_search_position_is_not_a_change_for_tokens_that_see_nothing() -> None:
     indexes = RestrictedIndexes()
     for applied in (7, 8):
         assert indexes.index("", ListTimeline(), Timeline((), f"{applied} 1", applied), applied) == 7

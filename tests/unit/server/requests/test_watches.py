@@ -76,7 +76,7 @@ def test_a_blocking_read_is_woken_by_its_topic_alone(w: Watches) -> None:
     ("prefix", "woken"),
     [("", True), ("a", True), ("a/", True), ("a/b", True), ("a/bc", False), ("b", False), ("a/b/", False)],
 )
-def test_a_key_wakes_whoever_watches_one_of_its_prefixes(w: Watches, prefix: str, woken: bool) -> None:
+def test_key_wakes_the_watchers_of_its_prefixes(w: Watches, prefix: str, woken: bool) -> None:
     block(w, 1, KvList(prefix))
     block(w, 2, KvList("zzz"))
     w.changed([("kv", "a/b")])
@@ -128,7 +128,7 @@ def test_an_acl_change_wakes_everyone(w: Watches) -> None:
     assert sorted(due(w)) == [1, 2]
 
 
-def test_who_arrived_first_is_woken_first(w: Watches) -> None:
+def test_watchers_are_woken_in_fifo_order(w: Watches) -> None:
     for request in (5, 3, 9, 1):
         block(w, request, KvGet("a"))
     w.changed([("kv", "a")])
@@ -155,7 +155,7 @@ def test_a_blocking_read_is_due_when_its_wait_is_over(w: Watches) -> None:
     assert due(w) == [1]
 
 
-def test_blocking_reads_are_judged_again_when_leadership_goes_and_subscriptions_are_not(w: Watches) -> None:
+def test_blocking_reads_are_rechecked_when_leadership_is_lost_and_subscriptions_are_not(w: Watches) -> None:
     block(w, 1, KvGet("a"))
     subscribe(w, 2, KvGet("a"))
     assert due(w) == [2]
@@ -185,7 +185,7 @@ def test_without_credit_changes_are_folded_into_one(w: Watches) -> None:
     assert due(w) == []
 
 
-def test_credit_without_a_change_wakes_nobody(w: Watches) -> None:
+def test_credit_without_a_change_wakes_no_watcher(w: Watches) -> None:
     subscribe(w, 1, KvGet("a"))
     subscription = expect(Subscription, *w.take_due(1))
     subscription.dirty = False
@@ -227,7 +227,7 @@ def test_numbers_belong_to_their_connection(w: Watches) -> None:
     assert [watch.waiter.connection for watch in w.take_due(10)] == [b"y"]
 
 
-def test_a_silent_client_loses_its_subscriptions_and_its_next_word_tells_so() -> None:
+def test_silent_client_loses_its_subscriptions_and_learns_so_at_its_next_keepalive() -> None:
     w = watches(idle=30.0)
     subscribe(w, 1, KvGet("a"), connection=b"x", now=0.0)
     subscribe(w, 1, KvGet("a"), connection=b"y", now=0.0)
@@ -239,7 +239,7 @@ def test_a_silent_client_loses_its_subscriptions_and_its_next_word_tells_so() ->
     assert not w.heard(b"never seen", 31.0)
 
 
-def test_whoever_has_none_left_is_told_so(w: Watches) -> None:
+def test_client_without_subscriptions_is_notified(w: Watches) -> None:
     subscribe(w, 1, KvGet("a"))
     w.unsubscribe(b"c", 1)
     assert not w.heard(b"c", 1.0)
@@ -252,7 +252,7 @@ def test_a_view_that_could_not_be_sent_is_due_when_its_client_is_heard(w: Watche
     assert due(w) == [1]
 
 
-def test_credit_and_beginning_again_tell_that_there_is_room_for_all(w: Watches) -> None:
+def test_credit_and_resubscribing_signal_capacity_for_all(w: Watches) -> None:
     subscribe(w, 1, KvGet("a"))
     subscribe(w, 2, KvGet("b"))
     assert due(w) == [1, 2]
@@ -264,7 +264,7 @@ def test_credit_and_beginning_again_tell_that_there_is_room_for_all(w: Watches) 
     assert due(w) == [1, 2, 3]
 
 
-def test_beginning_again_and_credit_are_signs_of_life() -> None:
+def test_resubscribing_and_credit_count_as_keepalives() -> None:
     w = watches(idle=30.0)
     subscribe(w, 1, KvGet("a"), now=0.0)
     w.credit(b"c", 1, 1, 25.0)
@@ -275,7 +275,7 @@ def test_beginning_again_and_credit_are_signs_of_life() -> None:
 # --- limits -----------------------------------------------------------------------------------------------------------
 
 
-def test_there_is_a_limit_and_what_ends_makes_room() -> None:
+def test_watches_are_limited_and_finished_ones_free_capacity() -> None:
     w = watches(limit=2)
     subscribe(w, 1, KvGet("a"), connection=b"x")
     block(w, 2, KvGet("a"), connection=b"y")
@@ -312,7 +312,7 @@ def test_a_share_follows_the_limit_when_that_changes() -> None:
         block(w, 3, KvGet("a"))
 
 
-def test_strangers_share_some_places_over_however_many_connections() -> None:
+def test_unauthenticated_clients_share_one_quota_over_all_connections() -> None:
     w = watches(limit=16)
     for request in range(4):
         subscribe(w, request, KvGet("a"), connection=b"%d" % request, standing="stranger")
@@ -323,7 +323,7 @@ def test_strangers_share_some_places_over_however_many_connections() -> None:
     block(w, 7, KvGet("a"), connection=b"5", standing="stranger")
 
 
-def test_one_token_leaves_places_over_however_many_connections_and_all_leave_some_for_management() -> None:
+def test_token_quota_spans_connections_and_capacity_is_reserved_for_management() -> None:
     w = watches(limit=32)
     for request in range(24):
         block(w, request, KvGet("a"), connection=b"%d" % request, standing="known", token="one")
@@ -339,7 +339,7 @@ def test_one_token_leaves_places_over_however_many_connections_and_all_leave_som
         subscribe(w, 34, KvGet("a"), connection=b"32", token="root")
 
 
-def test_what_ends_leaves_nothing_behind() -> None:
+def test_finished_watches_leave_no_state() -> None:
     w = watches(idle=30.0)
     for number in range(50):
         subscribe(w, number, KvList(f"p{number}"), connection=b"%d" % (number % 5))
@@ -353,7 +353,7 @@ def test_what_ends_leaves_nothing_behind() -> None:
     assert not any([w._by_topic, w._prefix_lengths, w._blocked._of, w._clients, w.places._of, w.due])
 
 
-def test_a_blocked_read_is_found_without_a_look_at_all_others(w: Watches, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_blocked_read_is_found_without_scanning_all_others(w: Watches, monkeypatch: pytest.MonkeyPatch) -> None:
     """A group asks this of each watch that was woken, of which there may be thousands."""
     block(w, 1, KvGet("a"))
     w.wake_blocked()

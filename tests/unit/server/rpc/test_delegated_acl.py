@@ -96,7 +96,7 @@ def host(make_host: Callable[[Desk, Desk], Host], make_desk: MakeDesk) -> Host:
     return make_host(secured(make_desk), make_desk(1))
 
 
-def test_a_group_allows_what_the_first_cluster_does(host: Host) -> None:
+def test_group_allows_what_the_root_cluster_allows(host: Host) -> None:
     assert host.code(PUT, USER) == "Written"
     assert host.code(write(c.KvPut("other/a", b"1")), USER) == "denied"
     for token in ("", "invented", NOBODY):
@@ -110,12 +110,12 @@ def test_a_group_allows_what_the_first_cluster_does(host: Host) -> None:
         assert host.code(write(command), ROOT) == "moved"
 
 
-def test_a_group_that_is_being_founded_lets_everybody_wait(host: Host) -> None:
+def test_requests_wait_while_a_group_bootstraps(host: Host) -> None:
     assert host.code(write(LeaveDatacenter("main")), ROOT) == "Written"
     assert host.code(PUT, ROOT) == host.code(Read(KvGet("mine/a")), ROOT) == "busy"
 
 
-def test_without_access_control_everybody_may_do_everything_until_it_is_turned_on(
+def test_everything_is_allowed_until_access_control_is_enabled(
     make_host: Callable[[Desk, Desk], Host], make_desk: MakeDesk
 ) -> None:
     host = make_host(make_desk(1), make_desk(1))
@@ -142,7 +142,7 @@ def test_a_deleted_token_ends_within_seconds_whatever_others_do(host: Host) -> N
     assert last == "denied"
 
 
-def test_strangers_take_no_room_from_others(host: Host) -> None:
+def test_unauthenticated_clients_take_no_capacity_from_others(host: Host) -> None:
     host.told._places.maximum = 64 * 1024
     host.answers = False
     strange = [host.begin(PUT, f"invented {number}", b"stranger") for number in range(100)]
@@ -162,7 +162,7 @@ def test_connections_take_turns(host: Host) -> None:
     assert host.asked.index(USER) <= 65
 
 
-def test_a_new_right_counts_at_once(host: Host) -> None:
+def test_new_permission_applies_at_once(host: Host) -> None:
     """What was told of the token is from before."""
     more = write(c.KvPut("more/a", b"1"))
     assert host.code(more, USER) == "denied"
@@ -198,7 +198,7 @@ def test_a_subscription_is_shown_nothing_before_its_token_is_known(host: Host) -
     assert host.codes(number) == ["View", "View", "denied"]
 
 
-def test_who_ends_a_subscription_does_not_overtake_its_beginning(host: Host) -> None:
+def test_unsubscribe_does_not_overtake_its_subscribe(host: Host) -> None:
     host.answers = False
     host.begin(Subscribe(1, KvGet("mine/a")), USER)
     ended = host.begin(Unsubscribe(1), USER)
@@ -208,7 +208,7 @@ def test_who_ends_a_subscription_does_not_overtake_its_beginning(host: Host) -> 
     assert len(host.group.side.watches) == 0
 
 
-def test_who_waits_is_told_if_nothing_can_be_known(host: Host) -> None:
+def test_waiter_is_notified_if_permissions_cannot_be_determined(host: Host) -> None:
     assert host.code(PUT, USER) == "Written"
     index = host.group.world.node.machine.applied
     reads = [host.begin(Read(KvGet("mine/a"), index=index, wait_ms=20_000), USER, b"r") for _ in range(2)]
@@ -219,7 +219,7 @@ def test_who_waits_is_told_if_nothing_can_be_known(host: Host) -> None:
     assert [host.codes(one) for one in (*reads, watch)] == [["no-leader"], ["no-leader"], ["View"]]
 
 
-def test_the_secret_of_the_group_copies_keys_and_nothing_else(host: Host) -> None:
+def test_group_secret_only_allows_mirroring_keys(host: Host) -> None:
     host.parent.answer(write(AddGroup("metrics", "dc1", "")), token=ROOT)
     (row,) = host.parent.world.node.machine.groups()
     assert host.code(write(SetHistory(first_use=True)), ROOT) == "Written"

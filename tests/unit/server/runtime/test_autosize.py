@@ -24,9 +24,7 @@ def test_on_a_large_volume_the_settings_stay(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("size", [24, 32, 64, 128, 256])
-def test_on_a_small_one_half_is_left_for_the_state_and_the_reserve_has_room_for_what_is_under_way(
-    tmp_path: Path, size: int
-) -> None:
+def test_small_volume_leaves_half_for_the_state_and_a_reserve_for_writes_in_flight(tmp_path: Path, size: int) -> None:
     fitted = autosize.fitted(settings(tmp_path / "data"), size * MIB)
     reserve = reserve_bytes(fitted.storage.reserve_mib * MIB, size * MIB)
     under_way = fitted.raft.max_uncommitted_bytes
@@ -48,7 +46,7 @@ def test_only_a_new_server_is_refused_on_a_volume_that_is_too_small(
     assert autosize.fitted_to_disk(usual) == usual
 
 
-def test_a_folder_that_is_still_to_be_made_is_measured_where_it_will_be(tmp_path: Path) -> None:
+def test_missing_directory_is_measured_on_its_future_volume(tmp_path: Path) -> None:
     assert autosize.volume_bytes(tmp_path / "a" / "b") == autosize.volume_bytes(tmp_path) > 0
 
 

@@ -42,7 +42,7 @@ def test_a_server_that_catches_up_takes_no_samples(tmp_path: Path) -> None:
     assert len(history.told(world.now)) == 1, "it is cut off"
 
 
-def test_it_is_told_to_whoever_asks_for_it(desk: Desk) -> None:
+def test_history_is_returned_on_request(desk: Desk) -> None:
     desk.operator.turn(desk.now)
     plain, full = desk.answer(InfoRequest()), desk.answer(InfoRequest(history=True))
     assert isinstance(plain, Info)

@@ -277,13 +277,13 @@ def test_a_leader_hands_over_and_sends_no_state(make_world: MakeWorld) -> None:
     assert not world.wire.wanted
 
 
-def test_nobody_is_let_in_without_a_state_to_judge_in(follower: World) -> None:
+def test_no_client_is_admitted_without_a_state_to_authorize_it(follower: World) -> None:
     follower.node.lose_state("a flipped bit", follower.now)
     with pytest.raises(NoLeaderError, match="damaged"):
         Authority(follower.node, None).require("", KvGet("k0"))
 
 
-def test_a_client_is_sent_elsewhere(tmp_path_factory: pytest.TempPathFactory) -> None:
+def test_client_is_sent_to_another_server(tmp_path_factory: pytest.TempPathFactory) -> None:
     desk = Desk(tmp_path_factory.mktemp("desk"), 3)
     following(desk.world)
     desk.world.node.lose_state("a flipped bit", desk.world.now)

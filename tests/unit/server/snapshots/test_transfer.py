@@ -241,7 +241,7 @@ def check_second(way: Way) -> None:
     check_arrived(way, way.run()[1])
 
 
-def test_it_arrives_whole_and_both_are_told(way: Way) -> None:
+def test_snapshot_arrives_whole_and_both_sides_are_notified(way: Way) -> None:
     way.order()
     sent, received = way.run()
     check_arrived(way, received)
@@ -250,7 +250,7 @@ def test_it_arrives_whole_and_both_are_told(way: Way) -> None:
     assert way.arrived().digest == way.machine.digest
 
 
-def test_a_file_that_was_damaged_behind_its_making_is_made_anew(way: Way) -> None:
+def test_file_damaged_after_it_was_built_is_rebuilt(way: Way) -> None:
     """The receiver finds that its checksum is wrong and asks again; the same file would be as wrong again."""
     way.order()
     way.step()
@@ -298,7 +298,7 @@ def test_a_receiver_that_takes_nothing_is_not_flooded(way: Way) -> None:
     assert not way.leader.snapshots.pushing
 
 
-def test_a_connection_without_room_is_tried_again(way: Way) -> None:
+def test_congested_connection_is_retried(way: Way) -> None:
     way.leader.room = 1
     way.order()
     pushing = False
@@ -323,7 +323,7 @@ def test_a_lossy_link_costs_time_and_nothing_else(way: Way, seed: int) -> None:
     )
 
 
-def test_an_interrupted_transfer_goes_on_where_it_stopped(way: Way) -> None:
+def test_interrupted_transfer_resumes(way: Way) -> None:
     way.begin(6)
     way.leader.snapshots.stop(FOLLOWER)
     way.leader.sent.clear()
@@ -340,7 +340,7 @@ def test_an_interrupted_transfer_goes_on_where_it_stopped(way: Way) -> None:
 
 
 @pytest.mark.parametrize("restarted", [False, True])
-def test_a_part_with_which_nobody_goes_on_is_deleted(way: Way, restarted: bool) -> None:
+def test_abandoned_partial_file_is_deleted(way: Way, restarted: bool) -> None:
     """It stayed through every start, as large as a state."""
     way.begin(6)
     way.leader.snapshots.stop(FOLLOWER)
@@ -364,7 +364,7 @@ def test_a_whole_one_is_verified_for_as_long_as_it_takes(way: Way) -> None:
     check_verified_without_another(way, verifying, way.chunks())
 
 
-def test_what_is_not_what_was_announced_is_thrown_away_and_sent_anew(way: Way) -> None:
+def test_file_that_differs_from_its_announcement_is_discarded_and_resent(way: Way) -> None:
     def spoil(message: PeerMessage) -> bool:
         if isinstance(message, SnapshotChunk) and message.offset == 0:
             broken = SnapshotChunk(
@@ -392,7 +392,7 @@ def test_what_is_not_what_was_announced_is_thrown_away_and_sent_anew(way: Way) -
     assert way.leader.snapshots.builder.made == 2  # nothing tells whether the file was right
 
 
-def test_a_damaged_copy_is_announced_to_nobody_and_raises_doubt(way: Way) -> None:
+def test_damaged_copy_is_not_offered_and_triggers_a_scrub(way: Way) -> None:
     way.machine.checkpoint()
     path = way.leader.files.path(way.leader.state_file)
     content = bytearray(path.read_bytes())
@@ -458,7 +458,7 @@ def test_without_progress_it_is_given_up(way: Way) -> None:
     assert sent == [SnapshotFailed(FOLLOWER, 1)]
 
 
-def test_what_cannot_be_built_is_told(way: Way) -> None:
+def test_build_failure_is_reported(way: Way) -> None:
     way.leader.state_file = "state-0-" + "0" * 32 + ".db"
     way.order()
     sent, _ = way.run(1.0)
@@ -466,9 +466,7 @@ def test_what_cannot_be_built_is_told(way: Way) -> None:
     assert any(report.startswith("snapshot failed") for report in way.leader.reports)
 
 
-def test_a_copy_without_room_is_not_begun_and_not_tried_again_at_once(
-    way: Way, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_copy_without_space_is_skipped_and_not_retried_at_once(way: Way, monkeypatch: pytest.MonkeyPatch) -> None:
     """It took all that the log had left, was deleted, and begun again."""
     size = way.leader.files.path(way.leader.state_file).stat().st_size
     with monkeypatch.context() as patch:
@@ -482,7 +480,7 @@ def test_a_copy_without_room_is_not_begun_and_not_tried_again_at_once(
     check_arrived(way, way.run(2 * copies._PAUSE_SECONDS)[1])
 
 
-def test_a_snapshot_without_room_is_refused_until_there_is_some(way: Way, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_snapshot_is_refused_until_there_is_space(way: Way, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
         patch.setattr(way.follower.files, "room", lambda: 20 * CHUNK)
         way.order()
@@ -495,7 +493,7 @@ def test_a_snapshot_without_room_is_refused_until_there_is_some(way: Way, monkey
     check_arrived(way, way.run(2 * module._REFUSE_SECONDS)[1])
 
 
-def test_a_log_that_was_cut_meanwhile_makes_it_fail(way: Way) -> None:
+def test_transfer_fails_if_the_log_was_compacted_meanwhile(way: Way) -> None:
     way.leader.chain = None
     way.order()
     sent, _ = way.run(1.0)
@@ -520,7 +518,7 @@ def test_one_file_serves_many_and_a_newer_one_is_made_when_it_is_too_old(way: Wa
     assert len(list(way.leader.files.directory.glob("snapshot-*.db"))) == 1
 
 
-def test_a_file_that_nobody_needs_any_more_is_removed(way: Way) -> None:
+def test_unneeded_file_is_removed(way: Way) -> None:
     way.order()
     way.run()
     way.step(KEEP_SECONDS - 1)
@@ -532,7 +530,7 @@ def test_a_file_that_nobody_needs_any_more_is_removed(way: Way) -> None:
     assert way.run()[0]
 
 
-def test_who_is_being_sent_a_snapshot_gets_the_rest_of_it_though_another_needs_a_newer_one(way: Way) -> None:
+def test_running_transfer_finishes_although_another_follower_needs_a_newer_snapshot(way: Way) -> None:
     """Of two followers that lag too far again and again the slower one would never have a whole one."""
     before = way.machine.applied
     way.begin(6)
@@ -589,9 +587,7 @@ def failing_to_finish(way: Way, patch: pytest.MonkeyPatch, error: StorageError) 
     patch.setattr(snapshot_store, "sync_path", Mock(side_effect=error))
 
 
-def test_a_damaged_state_that_was_kept_aside_makes_room_for_the_next_one(
-    way: Way, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_quarantined_damaged_state_makes_space_for_the_next_one(way: Way, monkeypatch: pytest.MonkeyPatch) -> None:
     files, write = way.follower.files, IncomingSnapshot.write
     damaged = files.new_name(1)
     files.path(damaged).touch()
@@ -628,7 +624,7 @@ def test_an_installed_state_is_opened_when_there_is_space(way: Way, monkeypatch:
     machine.close()
 
 
-def test_a_file_that_nobody_installs_is_removed(way: Way) -> None:
+def test_file_that_is_never_installed_is_removed(way: Way) -> None:
     way.order()
     _, received = way.run()
     assert received
@@ -647,7 +643,7 @@ def test_a_file_that_is_being_installed_stays(way: Way) -> None:
     machine.close()
 
 
-def test_a_state_that_is_replaced_while_a_copy_of_it_is_verified_ends_no_later_building(way: Way) -> None:
+def test_replacing_the_state_during_verification_does_not_cancel_a_later_build(way: Way) -> None:
     way.order()
     way.leader.bench.turn()
     way.leader.snapshots.stop(FOLLOWER)  # it leads no more, and a snapshot of its successor becomes its state
@@ -736,7 +732,7 @@ def test_rule_82_a_snapshot_is_sent_when_it_is_verified_and_not_before(way: Way)
     check_verified_without_another(way, verifying, chunks)
 
 
-def test_who_verifies_for_too_long_is_asked_anew_and_sent_nothing_twice(way: Way) -> None:
+def test_slow_verifier_is_asked_again_and_sent_nothing_twice(way: Way) -> None:
     verifying = Verifying(way)
     chunks = way.chunks()
     assert way.run(IDLE_SECONDS + 1.0, 0.1) == ([SnapshotFailed(FOLLOWER, 1)], [])
@@ -745,7 +741,7 @@ def test_who_verifies_for_too_long_is_asked_anew_and_sent_nothing_twice(way: Way
     check_verified_without_another(way, verifying, chunks)
 
 
-def test_who_verifies_keeps_nobody_from_being_sent_to(tmp_path: Path) -> None:
+def test_verifying_follower_blocks_no_other_transfer(tmp_path: Path) -> None:
     way = Way(tmp_path, receivers=1)
     Verifying(way)
     way.order(peer=OTHER)
@@ -785,7 +781,7 @@ def test_rule_82_only_so_many_followers_are_sent_to_at_once(tmp_path: Path) -> N
     way.close()
 
 
-def test_rule_82_who_waits_for_another_is_not_given_up_and_gets_the_place_of_one_that_stands_still(
+def test_rule_82_queued_follower_is_kept_and_takes_the_slot_of_a_stalled_one(
     tmp_path: Path,
 ) -> None:
     """Soon: found by seed 2200, where a commit waited for who waited."""
@@ -806,7 +802,7 @@ def test_rule_82_who_waits_for_another_is_not_given_up_and_gets_the_place_of_one
     way.close()
 
 
-def test_a_follower_without_room_does_not_keep_its_place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_follower_without_space_loses_its_slot(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """It stores what fits, begins again, and would have the only place for ever."""
     write = IncomingSnapshot.write
 
@@ -848,7 +844,7 @@ def test_rule_100_no_more_is_sent_in_a_second_than_the_rate_allows(tmp_path: Pat
     way.close()
 
 
-def test_how_long_it_took_is_told(tmp_path: Path) -> None:
+def test_transfer_duration_is_logged(tmp_path: Path) -> None:
     way = Way(tmp_path)
     way.order()
     before = way.now

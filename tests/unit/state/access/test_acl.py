@@ -77,12 +77,12 @@ def test_everything_is_allowed_before_bootstrap(world: World) -> None:
     assert world.value(ResolveToken()) == TokenRules("", enabled=False, management=False, rules=())
 
 
-def test_nobody_in_particular_can_not_be_the_first_manager(world: World) -> None:
+def test_anonymous_cannot_be_the_first_management_token(world: World) -> None:
     world.failed(AclBootstrap("anonymous", hashed("x")))
     assert not world.machine.acl_enabled
 
 
-def test_a_tokens_rights_follow_its_policies(world: World) -> None:
+def test_token_permissions_follow_its_policies(world: World) -> None:
     bootstrapped(world)
     world.done(AclPutPolicy("app", READ_APP))
     world.done(AclPutToken("t1", hashed("one"), ("app",)))
@@ -97,7 +97,7 @@ def test_a_tokens_rights_follow_its_policies(world: World) -> None:
     world.done(AclDeleteToken("t1"))
 
 
-def test_everyone_has_the_anonymous_tokens_rights(world: World) -> None:
+def test_every_caller_has_the_permissions_of_the_anonymous_token(world: World) -> None:
     bootstrapped(world)
     world.done(AclPutPolicy("dns", '{"service_prefix": {"": "read"}}'))
     world.done(AclPutToken("anonymous", b"", ("dns",)))
@@ -307,7 +307,7 @@ def test_what_a_request_needs(world: World, item: Command | Query | Body, needed
         ('{"node": {"n1": "read"}, "service": {"web": "write"}}', False),
     ],
 )
-def test_whoever_may_remove_a_node_may_remove_what_is_on_it(world: World, rules: str, allowed: bool) -> None:
+def test_permission_to_remove_a_node_covers_its_contents(world: World, rules: str, allowed: bool) -> None:
     check = CheckDefinition("up", "", "passing", "db1")
     world.done(Register("n1", "1", services=(ServiceDefinition("db1", "db"),), checks=(check,)))
     for item in (Deregister("n1", service_id="db1"), Deregister("n1", check_id="up")):
@@ -315,7 +315,7 @@ def test_whoever_may_remove_a_node_may_remove_what_is_on_it(world: World, rules:
 
 
 @pytest.mark.parametrize("item", [SetNodeStatus(1, ()), ExpireSessions(1, ()), ExpireClients(1, ())])
-def test_what_a_leader_proposes_nobody_may_send(world: World, item: Command) -> None:
+def test_clients_cannot_send_leader_only_commands(world: World, item: Command) -> None:
     (permission,) = world.machine.required(item)
     for one in (Authorizer(management=True), Authorizer(enabled=False)):
         assert not permission.granted(one)
@@ -331,7 +331,7 @@ def test_what_a_leader_proposes_nobody_may_send(world: World, item: Command) -> 
     ],
     ids=repr,
 )
-def test_another_spelling_is_no_way_round_a_rule(world: World, item: Command, rule: str) -> None:
+def test_different_case_does_not_bypass_a_rule(world: World, item: Command, rule: str) -> None:
     """Whoever asks for the service "web" is told of those called "WEB" too."""
     anything = '"service_prefix": {"": "write"}, "node_prefix": {"": "write"}, "session_prefix": {"": "write"}'
     needed = world.machine.required(item)
@@ -391,7 +391,7 @@ def test_without_rules_nothing_is_seen(full: World, query: Query) -> None:
 
 
 @pytest.mark.parametrize("query", QUERIES, ids=repr)
-def test_what_is_hidden_looks_like_what_does_not_exist(world: World, full: World, query: Query) -> None:
+def test_hidden_rows_look_like_missing_rows(world: World, full: World, query: Query) -> None:
     """Also in the mark that says so: it follows from the token's rules, not from the rows."""
     empty = World()
     for authorizer in (Authorizer(), only('{"key": {"app/none": "read"}, "node": {"n9": "read"}}')):

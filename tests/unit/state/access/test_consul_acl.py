@@ -192,7 +192,7 @@ def test_an_auth_method_does_not_take_the_last_management_token_along(started: W
     assert started.machine.authorizer("t") is None
 
 
-def test_policies_of_level_1_have_an_id_and_go_on_meaning_the_same(started: World) -> None:
+def test_policies_of_level_1_have_an_id_and_keep_their_meaning(started: World) -> None:
     """Reading `operator` included the lists of tokens and policies; writing it must not make tokens any more."""
     started.done(AclPutPolicy("ops", '{"operator": "write"}'))
     started.done(AclPutPolicy("blind", '{"operator": "write", "acl": "deny"}'))
@@ -273,7 +273,7 @@ def test_a_removed_policy_leaves_other_policies_and_roles_as_they_are(started: W
 @pytest.mark.parametrize(
     "command", [acl.AclRemoveRole("x"), acl.AclRemoveMethod("x"), acl.AclRemoveBindingRule("x")], ids=repr
 )
-def test_removing_what_is_not_there_wakes_nobody(started: World, command: Command) -> None:
+def test_removing_a_missing_object_wakes_no_watcher(started: World, command: Command) -> None:
     started.done(command)
     assert started.machine.changes == set()
 
@@ -332,7 +332,7 @@ def test_what_a_command_needs(started: World, command: Command, needed: list[tup
     assert started.machine.required(command) == tuple(Permission(kind, name, "write") for kind, name in needed)
 
 
-def test_a_session_from_before_access_control_is_for_whoever_may_write_what_it_holds(world: World) -> None:
+def test_session_from_before_access_control_needs_write_permission_on_what_it_holds(world: World) -> None:
     """Also to lock in its name, or to put keys on it."""
     for command in (
         RaiseFeatureLevel(world.term, levels.SUPPORTED),
@@ -353,7 +353,7 @@ def test_a_session_from_before_access_control_is_for_whoever_may_write_what_it_h
         assert {one[:2] for one in world.machine.required(command)} == held | {more}
 
 
-def test_anybody_may_enable_access_control_while_it_is_off(world: World) -> None:
+def test_any_client_may_enable_access_control_while_it_is_off(world: World) -> None:
     assert world.machine.required(acl.AclConfigure("deny")) == ()
 
 

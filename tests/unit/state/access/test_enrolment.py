@@ -69,7 +69,7 @@ def test_no_other_token_enrols(started: World, by: str) -> None:
     started.failed(enrol("h1", by), "denied")
 
 
-def test_what_strangers_are_sure_to_be_refused_is_known_without_the_log(started: World) -> None:
+def test_certain_refusals_of_unauthenticated_clients_bypass_the_log(started: World) -> None:
     """They may send these commands, and would fill it."""
     hopeless = (enrol("h1", "plain"), AclStart("new", hashed("new")), AclBootstrap("new", hashed("new")))
     for command in hopeless:
@@ -143,7 +143,7 @@ def test_the_host_of_a_dead_agent_and_the_agent_itself_get_the_name_back(
         assert ("lives" in told) == (not dead)
 
 
-def test_who_gets_no_new_token_keeps_the_former_one(started: World) -> None:
+def test_agent_that_gets_no_new_token_keeps_the_former_one(started: World) -> None:
     known(started, dead=True)
     started.failed(AclEnrol("new", hashed("root"), "h1", "dc1", by="many", proofs=(PROOF,)), "conflict")
     assert started.machine.authorizer("h1") is not None

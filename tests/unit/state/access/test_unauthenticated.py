@@ -68,7 +68,7 @@ def steps(world: World, query: Query) -> int:
     return count
 
 
-def test_a_stranger_costs_no_more_with_many_rows(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unauthenticated_request_costs_no_more_with_many_rows(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(timeline, "_LOOKED_AT", 10)
     world.done(RaiseFeatureLevel(world.term, 8))
     world.done(SetHistory(first_use=True))
@@ -88,7 +88,7 @@ def test_a_stranger_costs_no_more_with_many_rows(world: World, monkeypatch: pyte
     assert not more
 
 
-def test_who_may_read_one_service_sees_no_other(world: World) -> None:
+def test_token_for_one_service_sees_no_other(world: World) -> None:
     services = tuple(ServiceDefinition(name, name) for name in ("web", "db"))
     world.done(Register("n1", "10.0.0.1", services=services))
     assert world.value(ListServices(), Authorizer([parse_rules('{"service": {"web": "read"}}')])) == ServiceNames(

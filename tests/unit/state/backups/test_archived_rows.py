@@ -97,7 +97,7 @@ def test_a_token_without_its_role_is_shown(world: World) -> None:
     assert [(one.accessor, one.details.roles, one.details.role_names) for one in found.tokens] == [("t", (), ())]
 
 
-def test_the_past_of_a_cluster_is_told_to_another() -> None:
+def test_timeline_is_imported_into_another_cluster() -> None:
     tables: dict[str, list[tuple[Any, ...]]] = {
         "key_history": [KeyHistoryRow("keys", 1, 9, 1, 1, 1, 0, 60_000, 1 << 20)],
         "clock": [ClockRow(100, 2, 5)],

@@ -114,7 +114,7 @@ def tables_of(found: list[bytes]) -> list[str]:
     return [name for one in found for name, _ in msgspec.msgpack.decode(one)]
 
 
-def test_a_state_that_is_made_of_all_portions_is_the_same_and_goes_on_alike(full: World, tmp_path: Path) -> None:
+def test_state_loaded_from_all_chunks_is_equal_and_continues_alike(full: World, tmp_path: Path) -> None:
     empty = {name for name, count in full.machine.row_counts.items() if not count and not name.startswith("restored_")}
     assert not empty, "FURTHER lacks a command that fills these tables"
     with closing(load(tmp_path / "new.db", chunks(tmp_path / "full.db", whole=True))) as loaded:
@@ -137,7 +137,7 @@ def test_tables_that_no_archive_brings_back_are_read_last_and_only_if_asked_for(
 
 
 @pytest.mark.parametrize(("count", "size", "expected"), [(2_001, 0, [2_000, 1]), (4, 300_000, [2, 2])])
-def test_a_portion_ends_at_so_many_rows_or_bytes(tmp_path: Path, count: int, size: int, expected: list[int]) -> None:
+def test_chunk_is_bounded_in_rows_and_bytes(tmp_path: Path, count: int, size: int, expected: list[int]) -> None:
     world = World(str(tmp_path / "state.db"))
     for number in range(count):
         world.done(KvPut(f"k{number}", bytes(size)))
@@ -146,7 +146,7 @@ def test_a_portion_ends_at_so_many_rows_or_bytes(tmp_path: Path, count: int, siz
     assert [(name, len(some)) for ((name, some),) in found] == [("kv", length) for length in expected]
 
 
-def test_a_large_row_is_a_portion_of_its_own(tmp_path: Path) -> None:
+def test_large_row_gets_its_own_chunk(tmp_path: Path) -> None:
     """Or a restore could not send it back in one command."""
     world = World(str(tmp_path / "state.db"))
     for key, size in (("a", 300_000), ("b", Limits().value_bytes), ("c", 1)):
@@ -197,7 +197,7 @@ def test_a_table_of_a_later_version_is_not_loaded(tmp_path: Path) -> None:
         (chunk("kv", ("a", 1 << 63, 1, 1, 0, 1, "", b"")), "a number in table kv is out of range"),
     ],
 )
-def test_what_is_no_row_is_refused(tmp_path: Path, data: bytes, text: str) -> None:
+def test_invalid_row_is_refused(tmp_path: Path, data: bytes, text: str) -> None:
     with pytest.raises(InvalidError, match=text):
         load(tmp_path / "state.db", [data])
 

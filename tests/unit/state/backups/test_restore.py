@@ -195,7 +195,7 @@ def test_a_restore_is_not_ended_for_what_another_one_has_left(disk: World) -> No
     assert disk.machine.restore_leftovers() is None
 
 
-def test_what_lies_aside_is_told_with_the_restore_that_it_is_for(world: World) -> None:
+def test_staged_rows_are_reported_with_their_restore(world: World) -> None:
     world.done(KvPut("old", b""))
     world.done(BeginRestore("r", INFO))
     assert world.machine.restore_leftovers() is None
@@ -224,7 +224,7 @@ def test_indexes_never_go_back(disk: World) -> None:
     assert disk.ask(KvGet("a")).index == disk.index
 
 
-def test_who_holds_a_lock_loses_it_with_its_delay(disk: World) -> None:
+def test_lock_holder_loses_the_lock_with_its_delay(disk: World) -> None:
     fill(disk)
     saved = archive(disk)
     holder, other = disk.session("holder", lock_delay_ms=5_000), "other"
@@ -237,7 +237,7 @@ def test_who_holds_a_lock_loses_it_with_its_delay(disk: World) -> None:
     assert disk.run(LockAcquire("native", other)).token == 0  # type: ignore[union-attr]
 
 
-def test_holders_are_ended_in_portions_before(world: World) -> None:
+def test_holders_are_expired_in_batches_first(world: World) -> None:
     """And no lock passes from one that ends to one that ends next."""
     world.done(RaiseFeatureLevel(world.term, 2))
     for number in range(250):
@@ -256,7 +256,7 @@ def test_holders_are_ended_in_portions_before(world: World) -> None:
     assert [one.id for one in world.machine.sessions_alive()] == ["idle"]
 
 
-def test_nobody_is_ended_for_a_restore_that_will_be_refused(world: World) -> None:
+def test_no_session_is_ended_for_a_restore_that_will_be_refused(world: World) -> None:
     world.run(LockAcquire("lock", world.session("holder")))
     orphan = ("n", "s", "s", "[]", "", 0, "{}", "{}", 1, 1, 0, 1, 1)
     twins = [(name, "ff", "", "[]", 0, 1, 1) for name in ("one", "two")]
@@ -315,7 +315,7 @@ def test_no_session_lives_through_a_restore(disk: World) -> None:
     ],
 )
 @pytest.mark.parametrize("ends_before", [True, False])
-def test_nobody_gets_a_lock_before_its_holder_can_know_of_the_restore(
+def test_no_lock_is_granted_before_its_holder_can_learn_of_the_restore(
     world: World, given: dict[str, Any], seconds: int, ends_before: bool
 ) -> None:
     """The holder trusts its last renewal, however it is told that the session has ended."""
@@ -340,7 +340,7 @@ def test_nobody_gets_a_lock_before_its_holder_can_know_of_the_restore(
     world.done(KvPut("key", b"", acquire=other))
 
 
-def test_nobody_gets_a_place_of_a_semaphore_before_its_holder_can_know_of_the_restore(world: World) -> None:
+def test_no_semaphore_slot_is_granted_before_its_holder_can_learn_of_the_restore(world: World) -> None:
     """Not even by the key NAME/.lock, which Consul's clients change by compare-and-set."""
     world.done(RaiseFeatureLevel(world.term, 4))
     flags = 0xE0F69A2BAA414DE0
@@ -360,7 +360,7 @@ def test_nobody_gets_a_place_of_a_semaphore_before_its_holder_can_know_of_the_re
     world.done(take)
 
 
-def test_all_sessions_are_ended_in_portions_before(world: World) -> None:
+def test_all_sessions_are_expired_in_batches_first(world: World) -> None:
     """Also those that hold nothing."""
     world.done(RaiseFeatureLevel(world.term, 4))
     for name in ("idle", "holder", "waiter"):
@@ -372,7 +372,7 @@ def test_all_sessions_are_ended_in_portions_before(world: World) -> None:
     assert [id for id, _ in command.sessions] == ["waiter", "holder", "idle"]
 
 
-def test_sessions_of_an_archive_that_do_not_come_back_are_not_judged(world: World) -> None:
+def test_dropped_sessions_of_an_archive_are_not_validated(world: World) -> None:
     """A key may belong to one that the archive lacks."""
     world.done(RaiseFeatureLevel(world.term, 4))
     world.session("idle")
@@ -383,7 +383,7 @@ def test_sessions_of_an_archive_that_do_not_come_back_are_not_judged(world: Worl
     assert world.value(KvGet("a")).pairs[0].session == ""  # type: ignore[union-attr]
 
 
-def test_numbered_writes_are_still_known(disk: World) -> None:
+def test_deduplication_results_survive(disk: World) -> None:
     client = disk.run(RegisterClient()).index
     first = disk.run(KvPut("a", b"1"), client, 1)
     restore(disk, *archive(disk))
@@ -443,7 +443,7 @@ KEY = ("a", 0, 1, 1, 0, 1, "", b"")
         (rows(kv=[KEY] * 10_001), "too many rows"),
     ],
 )
-def test_portions_that_are_refused(world: World, data: bytes, text: str) -> None:
+def test_invalid_chunks_are_refused(world: World, data: bytes, text: str) -> None:
     world.done(BeginRestore("r", INFO))
     assert text in world.failed(RestoreRows("r", 0, data))
 

@@ -129,7 +129,7 @@ def test_there_are_limits(world: World) -> None:
     world.failed(InviteDatacenter(b"x" * 32, world.time + SECOND), "busy")
 
 
-def test_who_has_an_invitation_needs_no_token(world: World) -> None:
+def test_invitation_needs_no_token(world: World) -> None:
     assert [needed.resource for needed in world.machine.required(joining())] == ["operator"]
     assert not world.machine.required(joining(secret=SECRET))
 
@@ -164,7 +164,7 @@ def accessors(world: World) -> list[str]:
     return [token.accessor for token in world.ask(ListTokens()).value.tokens]
 
 
-def test_the_token_of_a_guest_lives_from_joining_to_leaving(present: World) -> None:
+def test_token_of_a_joined_datacenter_lives_from_join_to_leave(present: World) -> None:
     assert permissions(present, SECRET) is None
     assert accessors(present) == ["root"]  # an open invitation gives nothing
     present.done(guest())
@@ -257,7 +257,7 @@ def test_an_offer_changes_no_policy_that_is_there(present: World) -> None:
     present.failed(joining(offer=Offer("an-id"), shown_hash=bytes(32)), "conflict")
 
 
-def test_rights_are_given_only_by_who_may_give_them(world: World) -> None:
+def test_granting_permissions_requires_acl_write(world: World) -> None:
     for command in (InviteDatacenter(bytes(32), 1, OFFER), joining(offer=OFFER)):
         assert [needed.resource for needed in world.machine.required(command)] == ["operator", "acl"]
     assert [needed.resource for needed in world.machine.required(joining(offer=Offer("a")))] == ["operator"]
@@ -300,7 +300,7 @@ def test_the_tokens_of_datacenters_that_joined_earlier_are_known_by_their_policy
     assert set(accessors(present)) == {"root", "12345678-other", ACCESSOR}
 
 
-def test_a_copy_tells_whether_the_other_side_could_follow_back(present: World) -> None:
+def test_mirror_reports_whether_the_remote_side_could_follow_back(present: World) -> None:
     present.done(guest())
     for prefix, answer in (("app/", True), ("other/", False)):
         present.done(FollowKeys(prefix, "dc2"))

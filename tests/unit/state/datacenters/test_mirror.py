@@ -158,7 +158,7 @@ WRITES: list[c.Command] = [
 
 
 @pytest.mark.parametrize("command", WRITES, ids=str)
-def test_every_write_of_a_copy_is_refused(copy: World, command: c.Command) -> None:
+def test_every_write_to_a_mirror_is_refused(copy: World, command: c.Command) -> None:
     copy.done(k.SetHistory())
     assert "datacenter 'dc1': write there" in copy.failed(command, "conflict")
 
@@ -178,7 +178,7 @@ def test_other_keys_are_written_as_before(copy: World) -> None:
         assert not isinstance(copy.run(command), c.Failure)
 
 
-def test_a_session_that_ends_leaves_the_copy_as_it_is(here: World, there: World) -> None:
+def test_expiring_session_leaves_the_mirror_unchanged(here: World, there: World) -> None:
     here.done(c.CreateSession("s", "", ttl_ms=10_000, behavior="delete", node_checks=()))
     here.done(c.KvPut("app/1", b"mine", acquire="s"))
     here.done(FollowKeys(APP, "dc1"))
@@ -205,7 +205,7 @@ def test_what_ends_with_a_process_here_stays_until_then(here: World, there: Worl
     assert pairs(here) == pairs(there)
 
 
-def test_at_level_9_a_copy_counts_and_keeps_what_belongs_to_processes_here(here: World, there: World) -> None:
+def test_at_level_9_a_mirror_counts_and_keeps_local_ephemeral_keys(here: World, there: World) -> None:
     """Servers of that level apply the same log."""
     here.done(c.RaiseFeatureLevel(1, 9))
     here.done(c.CreateSession("s", "", ttl_ms=10_000, behavior="delete", node_checks=()))
@@ -218,7 +218,9 @@ def test_at_level_9_a_copy_counts_and_keeps_what_belongs_to_processes_here(here:
 
 
 @pytest.mark.parametrize("level", [9, 10])
-def test_a_locked_key_is_kept_aside_though_its_session_ends_first(copy: World, there: World, level: int) -> None:
+def test_locked_key_is_kept_as_a_conflict_although_its_session_ends_first(
+    copy: World, there: World, level: int
+) -> None:
     there.done(c.RaiseFeatureLevel(1, level))
     there.done(c.CreateSession("s", "", ttl_ms=10_000, node_checks=()))
     there.done(c.KvPut("app/known", b"on both sides", acquire="s"))
@@ -235,7 +237,7 @@ def test_a_locked_key_is_kept_aside_though_its_session_ends_first(copy: World, t
     assert aside(there) == ({"app/late": b"only there"} if level >= 10 else {})
 
 
-def test_what_ends_with_a_process_there_is_not_copied(copy: World, there: World) -> None:
+def test_ephemeral_keys_are_not_mirrored(copy: World, there: World) -> None:
     for session in ("process", "gone", "lock"):
         behavior: c.SessionBehavior = "release" if session == "lock" else "delete"
         there.done(c.CreateSession(session, "", ttl_ms=10_000, behavior=behavior, node_checks=()))
@@ -256,7 +258,7 @@ def test_what_ends_with_a_process_there_is_not_copied(copy: World, there: World)
     assert pairs(copy) == expected
 
 
-def test_locks_of_this_cluster_write_no_keys_into_the_copy(copy: World) -> None:
+def test_local_locks_write_no_keys_into_the_mirror(copy: World) -> None:
     copy.done(k.SetHistory())
     before = pairs(copy)
     copy.done(c.CreateSession("s", "", ttl_ms=10_000, node_checks=()))
@@ -284,7 +286,7 @@ def test_keys_that_do_not_belong_there_are_not_taken(copy: World) -> None:
     assert pairs(copy, "own") == {"own": (b"1", 0)}
 
 
-def test_own_keys_are_set_aside_after_a_question(here: World, there: World) -> None:
+def test_local_keys_become_conflicts_after_confirmation(here: World, there: World) -> None:
     here.done(c.KvPut("app/1", b"mine"))
     here.done(c.KvPut("app/9", b"mine"))
     here.done(FollowKeys(APP, "dc1"))
@@ -327,7 +329,7 @@ def test_an_emptied_source_empties_nothing(copy: World, there: World) -> None:
     assert aside(copy) == {key: value for key, (value, _) in before.items()}
 
 
-def test_a_restored_copy_is_compared(copy: World, there: World) -> None:
+def test_restored_mirror_is_compared(copy: World, there: World) -> None:
     copy.done(BeginRestore("r", ArchiveInfo(1, 1, 0, 1, False)))
     copy.done(FinishRestore("r", 0))
     assert not info(copy).whole
@@ -364,14 +366,14 @@ def test_after_a_promotion_the_other_side_follows(copy: World, there: World, lev
     assert (info(copy).epoch, info(copy).in_charge) == (2, False)
 
 
-def test_an_incomplete_copy_is_promoted_only_by_force(here: World) -> None:
+def test_incomplete_mirror_is_promoted_only_by_force(here: World) -> None:
     here.done(FollowKeys(APP, "dc1"))
     assert "not complete" in here.failed(PromoteKeys(APP), "conflict")
     here.done(PromoteKeys(APP, incomplete=True))
     here.done(c.KvPut("app/1", b""))
 
 
-def test_an_unfollowed_copy_stays_and_can_be_written(copy: World) -> None:
+def test_unfollowed_mirror_stays_and_can_be_written(copy: World) -> None:
     before = pairs(copy)
     copy.done(UnfollowKeys(APP))
     assert pairs(copy) == before
@@ -379,7 +381,7 @@ def test_an_unfollowed_copy_stays_and_can_be_written(copy: World) -> None:
     copy.failed(UnfollowKeys(APP), "not-found")
 
 
-def test_nobody_else_takes_charge(copy: World) -> None:
+def test_no_other_datacenter_takes_over(copy: World) -> None:
     copy.failed(YieldKeys(APP, "dc9", 1, "x", ""), "not-found")
     at = info(copy).position
     copy.run(CopyKeys(APP, "dc1", CopyPart(at, at, 0, "z" * 1000)))
@@ -432,7 +434,7 @@ def test_a_list_leaves_out_what_a_token_may_not_read(copy: World) -> None:
     assert found.filtered
 
 
-def test_without_a_history_nothing_is_copied() -> None:
+def test_nothing_is_mirrored_without_a_history() -> None:
     world = World()
     world.done(c.RaiseFeatureLevel(1, 7))
     with pytest.raises(HistoryOffError):
@@ -494,7 +496,7 @@ def test_a_source_that_has_forgotten_a_promotion_is_not_followed(copy: World) ->
     assert "dc1 has forgotten a promotion (epoch 4, here 5)" in info(copy).stopped
 
 
-def test_doubts_of_an_earlier_comparison_go_in_portions(here: World, there: World) -> None:
+def test_suspect_keys_of_an_earlier_comparison_are_cleared_in_batches(here: World, there: World) -> None:
     for number in range(3 * mirror_rules.KEYS_AT_ONCE):
         here.done(c.KvPut(f"app/x{number:04}", b""))
     here.done(FollowKeys(APP, "dc1", deletions=True))
@@ -530,13 +532,11 @@ def test_large_values_come_in_several_parts(here: World, there: World) -> None:
     assert (len(found.keys), found.more) == (2, True)
 
 
-def test_a_copy_needs_the_right_to_read_all_of_it(there: World) -> None:
+def test_mirror_needs_read_permission_on_the_whole_prefix(there: World) -> None:
     assert there.machine.required(ReadCopy(APP, CopiedTo())) == (Permission("key", APP, "read", prefix=True),)
 
 
-def test_a_prefix_that_is_written_all_the_time_is_copied_too(
-    here: World, there: World, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_constantly_written_prefix_is_mirrored_too(here: World, there: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mirror_rules, "KEYS_AT_ONCE", 5)
     for number in range(50):
         there.done(c.KvPut(f"app/{number:02}", b"0"))

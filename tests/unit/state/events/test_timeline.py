@@ -69,7 +69,7 @@ def permissions(text: str) -> Authorizer:
     return Authorizer([parse_rules(text)])
 
 
-def test_a_service_is_told_of_its_nodes(newest: World) -> None:
+def test_service_timeline_includes_its_nodes(newest: World) -> None:
     for node in ("n1", "n2"):
         newest.done(Register(node, "10.0.0.1", services=(WEB,) if node == "n1" else ()))
         newest.done(SetNodeStatus(1, (NodeStatus(node, "passing"),)))
@@ -196,9 +196,7 @@ def test_a_long_history_of_keys_is_searched_in_parts(newest: World, monkeypatch:
 
 
 @pytest.mark.parametrize("of", [{}, {"lock": ""}, {"lock": "job"}, {"service": "web"}], ids=str)
-def test_a_page_looks_at_a_fixed_number_of_rows(
-    newest: World, monkeypatch: pytest.MonkeyPatch, of: dict[str, Any]
-) -> None:
+def test_page_scans_a_fixed_number_of_rows(newest: World, monkeypatch: pytest.MonkeyPatch, of: dict[str, Any]) -> None:
     """Whatever the token may see: pages may be empty, and all together have each row once."""
     for number in range(40):
         newest.session("s")
@@ -223,7 +221,7 @@ def test_a_page_looks_at_a_fixed_number_of_rows(
             assert pages > 5 or name == "all" or (name == "none" and "lock" in of)
 
 
-def test_pages_go_on_behind_more_locks_than_are_looked_at_that_were_granted_at_once(
+def test_pages_continue_past_more_simultaneous_grants_than_are_scanned(
     newest: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     newest.session("s")
@@ -329,7 +327,7 @@ def test_the_oldest_rows_go_and_all_servers_agree() -> None:
         one.close()
 
 
-def test_who_waits_is_woken_by_what_happens_and_not_by_keys(newest: World) -> None:
+def test_timeline_watcher_is_woken_by_events_and_not_by_keys(newest: World) -> None:
     report(newest, "passing")
     before = newest.ask(ListTimeline()).index
     newest.done(KvPut("a", b""))

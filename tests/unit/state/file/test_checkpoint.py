@@ -82,7 +82,7 @@ def test_on_a_full_disk_it_makes_space_for_what_is_not_committed(tmp_path: Path)
         machine.close()
 
 
-def test_a_file_that_was_replaced_meanwhile_is_not_made_anew(tmp_path: Path) -> None:
+def test_file_that_was_replaced_meanwhile_is_not_recreated(tmp_path: Path) -> None:
     path = tmp_path / "gone.db"
     with pytest.raises(StorageError, match=r"gone\.db"):
         checkpoint_file(path)

@@ -60,7 +60,7 @@ def test_a_state_that_can_not_be_made_from_an_archive_says_so(tmp_path: Path) ->
         load(tmp_path / "state.db", chunks())
 
 
-def test_a_path_that_is_no_file_is_named(tmp_path: Path) -> None:
+def test_path_that_is_not_a_file_is_named(tmp_path: Path) -> None:
     with pytest.raises(StorageError, match="can't be opened") as caught:
         examine(str(tmp_path))
     assert str(tmp_path) in str(caught.value)
@@ -129,9 +129,7 @@ def inspected(path: Path) -> str | None:
 
 
 @pytest.mark.parametrize("use", [lambda path: examine(str(path)), inspected, checkpoint_file])
-def test_words_about_a_damaged_schema_that_are_no_text_are_damage(
-    tmp_path: Path, use: Callable[[Path], object]
-) -> None:
+def test_undecodable_schema_error_counts_as_damage(tmp_path: Path, use: Callable[[Path], object]) -> None:
     """Found by seed 2077: what SQLite says of the schema repeats a byte of it that is no UTF-8, and Python stumbles over it."""
     path = tmp_path / "state.db"
     world = World(str(path))

@@ -29,7 +29,7 @@ def snapshot(directory: Path, *, configured: bool = True) -> Path:
     return copy
 
 
-def test_a_snapshot_says_where_it_stands_and_is_left_as_it_is(tmp_path: Path) -> None:
+def test_snapshot_reports_its_position_and_stays_unchanged(tmp_path: Path) -> None:
     copy = snapshot(tmp_path)
     before = checksums(tmp_path)
     assert read_position(copy) == Position(3, 2, CONFIGURATION, 2)
@@ -71,7 +71,7 @@ def test_rule_95_a_file_of_a_later_version_is_not_taken_for_a_damaged_one(tmp_pa
         read_position(copy)
 
 
-def test_a_file_that_is_no_database_of_ours(tmp_path: Path) -> None:
+def test_foreign_database_file(tmp_path: Path) -> None:
     other = tmp_path / "other.db"
     connection = sqlite3.connect(other)
     connection.execute("CREATE TABLE meta (name TEXT)")

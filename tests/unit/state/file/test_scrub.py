@@ -102,7 +102,7 @@ def test_an_index_that_differs_from_its_table_is_found(world: World, tmp_path: P
     assert scrubbed(Scrub(path, lambda: world.machine.digests))[0] == ""
 
 
-def test_a_copy_is_judged_by_its_own_digests(world: World, tmp_path: Path) -> None:
+def test_copy_is_checked_against_its_own_digests(world: World, tmp_path: Path) -> None:
     copy = tmp_path / "copy.db"
     with closing(sqlite3.connect(tmp_path / "state.db")) as connection:
         connection.execute("VACUUM INTO ?", (str(copy),))
@@ -128,13 +128,13 @@ def test_what_can_not_be_read_is_damaged(tmp_path: Path, damage: Callable[[Path]
     assert "can't be read" in scrubbed(Scrub(path))[0]
 
 
-def test_a_structure_that_can_not_be_read_is_a_fault(tmp_path: Path) -> None:
+def test_unreadable_structure_is_damage(tmp_path: Path) -> None:
     path = tmp_path / "other.db"
     scribbled(path)
     assert "can't be read" in str(Inspection(path).run())
 
 
-def test_a_look_at_the_structure_can_be_stopped_by_another_thread(
+def test_integrity_check_can_be_stopped_by_another_thread(
     world: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     begun, go_on = threading.Event(), threading.Event()
@@ -161,7 +161,7 @@ def test_a_look_at_the_structure_can_be_stopped_by_another_thread(
     inspection.stop()
 
 
-def test_what_can_not_be_looked_at_now_is_no_damage(tmp_path: Path) -> None:
+def test_temporarily_unreadable_file_is_not_damage(tmp_path: Path) -> None:
     with pytest.raises(StorageError, match="now"):
         Inspection(tmp_path / "none.db").run()
     scrub = Scrub(tmp_path / "none.db")

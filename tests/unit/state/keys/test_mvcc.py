@@ -257,7 +257,7 @@ def compare_reads(world: World, chance: random.Random, model: HistoryModel) -> N
 # --- the history --------------------------------------------------------------------------------------------------------
 
 
-def test_it_is_off_until_somebody_wants_it(world: World) -> None:
+def test_history_is_off_until_first_use(world: World) -> None:
     world.done(KvPut("a", b"1"))
     assert info(world) == HistoryInfo(enabled=False)
     assert world.failed(KvChange(Put("a", b"")), "no-history").startswith("the cluster keeps no history of keys")
@@ -290,7 +290,7 @@ def test_its_bounds_can_be_changed_and_are_checked(kept: World) -> None:
     kept.failed(SetHistory(keep_bytes=1))
 
 
-def test_every_change_is_an_event_whoever_makes_it(kept: World) -> None:
+def test_every_change_is_an_event_whatever_api_makes_it(kept: World) -> None:
     session = kept.session(behavior="delete", lock_delay_ms=0)
     begin = kept.index
     kept.done(KvPut("k", b"1", flags=1 << 63))
@@ -372,7 +372,7 @@ def test_a_change_that_is_larger_than_the_history_is_shown_whole_or_not(kept: Wo
         page(kept, replace(query, revision=found.revision, place=found.place))
 
 
-def test_compacted_events_are_kept_for_those_who_follow(kept: World) -> None:
+def test_compacted_events_are_kept_for_followers(kept: World) -> None:
     begin = kept.index
     for _ in range(255):
         kept.done(KvPut("a", b"%d" % kept.index))
@@ -393,7 +393,7 @@ def test_compacted_events_are_kept_for_those_who_follow(kept: World) -> None:
     assert code(lambda: events(kept, revision=begin)) == "compacted"
 
 
-def test_who_follows_quiet_keys_loses_nothing(kept: World) -> None:
+def test_follower_of_quiet_keys_loses_nothing(kept: World) -> None:
     """Their last change may be older than the history."""
     kept.done(KvPut("quiet/a", b"1"))
     kept.done(KvPut("quiet/b", b"1"))
@@ -440,7 +440,7 @@ def test_a_page_holds_some_large_values(kept: World) -> None:
     assert len(events(kept, "a", None, begin)) == 5
 
 
-def test_after_a_restore_it_begins_anew(kept: World) -> None:
+def test_history_restarts_after_a_restore(kept: World) -> None:
     kept.done(KvPut("a", b"1"))
     before = kept.index
     kept.done(BeginRestore("r", ArchiveInfo(1, 1, 0, 1, False)))
@@ -591,7 +591,7 @@ def test_a_range_is_deleted_as_one_change_of_bounded_size(kept: World) -> None:
     assert change(kept, DeleteRange("k/1", "")) == Deleted(6)
 
 
-def test_a_long_answer_is_cut_and_goes_on(kept: World) -> None:
+def test_long_answer_is_paged(kept: World) -> None:
     for number in range(5):
         kept.done(KvPut(f"k/{number}", bytes(400_000)))
     whole = ReadRange("k/", "k0")
@@ -621,7 +621,7 @@ def test_a_query_changes_nothing(kept: World) -> None:
     assert code(lambda: read(kept, Choice(failure=(DeleteRange("a"),)))) == "invalid"
 
 
-def test_a_repeated_write_tells_which_branch_was_taken(kept: World) -> None:
+def test_repeated_write_reports_which_branch_was_taken(kept: World) -> None:
     client = kept.done(RegisterClient()).index
     for number, (operation, ok) in enumerate(
         [(Put("a", b"1"), True), (Choice((Compare("a", "version", ">", 5),)), False), (Choice(), True)], 1

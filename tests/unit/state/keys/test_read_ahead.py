@@ -60,7 +60,7 @@ def test_large_values_are_left_out(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     assert reads_of_keys(machine, large) == 20
 
 
-def test_a_batch_that_is_cut_is_read_ahead_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_split_batch_is_read_ahead_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(read_ahead, "CACHED_ROWS", 1)
     machine = opened(tmp_path / "a")
     batch = entries(*(KvPut(f"new/{number}", b"") for number in range(READ_AT_ONCE)))

@@ -79,7 +79,7 @@ def test_a_node_is_found_by_any_spelling_and_by_its_id(world: World) -> None:
     assert Permission("node", "WEB", "read") in known
 
 
-def test_setting_a_service_needs_no_right_to_read_its_node(world: World) -> None:
+def test_setting_a_service_needs_no_read_permission_on_its_node(world: World) -> None:
     world.done(Register("n", "10.0.0.1"))
     authorizer = Authorizer([parse_rules('{"service": {"web": "write"}}')])
     there = Step(Expect("node", "n", exists=True))
@@ -136,7 +136,7 @@ def test_a_node_removed_by_an_earlier_step_takes_no_id_of_a_node_that_the_token_
     assert errors(world, Step(look=Look("node", "other"))) == [(0, 'node "other" doesn\'t exist')]
 
 
-def test_a_condition_on_a_node_by_its_id_tells_nothing_of_a_hidden_one(world: World) -> None:
+def test_condition_on_a_node_id_reveals_nothing_of_a_hidden_node(world: World) -> None:
     mine, other = "11111111-2222-3333-4444-555555555555", "21111111-2222-3333-4444-555555555555"
     world.done(RaiseFeatureLevel(world.term, 3))
     world.done(Register("mine", "10.0.0.1", mine))
@@ -166,7 +166,7 @@ def test_all_steps_take_effect_at_one_index(world: World) -> None:
     assert {("kv", "a"), ("nodes",), ("service", "web")} <= world.machine.changes
 
 
-def test_one_failure_undoes_everything_and_all_failures_are_told(world: World) -> None:
+def test_one_failure_undoes_everything_and_all_failures_are_reported(world: World) -> None:
     world.done(KvPut("a", b"old"))
     assert errors(
         world,
@@ -270,7 +270,7 @@ def test_too_many_steps_and_too_much_to_show(world: World) -> None:
     assert (step, text) == (0, "more than 4 MiB of keys begin so; ask for a longer prefix")
 
 
-def test_a_repeated_transaction_is_told_whether_it_took_effect(world: World) -> None:
+def test_repeated_transaction_learns_whether_it_took_effect(world: World) -> None:
     client = world.run(RegisterClient()).index
     good, bad = Transaction((change(KvPut("a", b"1", cas=0)), get("a"))), Transaction((get("b"),))
     assert isinstance(world.run(good, client, 1), Transacted)

@@ -75,7 +75,7 @@ def test_one_of_several_holders(many: World) -> None:
 
 
 @pytest.mark.parametrize("command", [LockAcquire("l", "s1"), KvPut("l/.lock", b"", acquire="s1")], ids=["old", "key"])
-def test_a_holder_that_looks_at_its_renewals_alone_loses_its_session(many: World, command: Command) -> None:
+def test_holder_that_only_watches_its_renewals_loses_its_session(many: World, command: Command) -> None:
     many.run(command)
     token = holders(many)["s1"]
     take(many, "s2", "l")

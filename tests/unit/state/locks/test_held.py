@@ -115,7 +115,7 @@ def test_a_full_disk_undoes_nothing_that_was_applied(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("told", [True, False])
-def test_without_space_to_apply_it_again_nobody_goes_on(
+def test_applying_stops_without_space_to_apply_it_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, told: bool
 ) -> None:
     """As if after a DiskFullError: the state would have gone back. `told`: the row layer has met it, and given it its name."""

@@ -72,7 +72,7 @@ def test_each_has_its_turn_in_the_order_in_which_they_came(mixed: World, order: 
 
 
 @pytest.mark.parametrize("wanted", [SHARED, PLACE])
-def test_a_claim_is_not_overtaken_by_those_who_share_the_lock(mixed: World, wanted: WantedLock) -> None:
+def test_claim_is_not_overtaken_by_shared_holders(mixed: World, wanted: WantedLock) -> None:
     assert want(mixed, "a", wanted)
     assert not want(mixed, "1")
     assert not want(mixed, "b", wanted)
@@ -86,7 +86,7 @@ def test_a_claim_is_not_overtaken_by_those_who_share_the_lock(mixed: World, want
     assert holders(mixed) == "c"
 
 
-def test_who_waits_for_a_delay_goes_before_the_request_that_comes_when_it_is_over() -> None:
+def test_waiter_for_a_lock_delay_precedes_a_request_that_arrives_when_it_ends() -> None:
     """Consul's clients ask for the lock's key. Time has freed more locks than one entry looks at."""
     world = World(limits=Limits(portion=1))
     raised(world, 6)
@@ -111,7 +111,7 @@ def test_what_an_earlier_leader_has_written_does_not_keep_claims_out(mixed: Worl
 
 
 @pytest.mark.parametrize("flags", [0, SEMAPHORE_FLAGS])
-def test_a_key_that_is_no_locks_keeps_claims_out_and_nobody_waits_for_them(mixed: World, flags: int) -> None:
+def test_ordinary_key_keeps_claims_out_and_no_waiter_waits_for_them(mixed: World, flags: int) -> None:
     mixed.done(KvPut("job/.lock", b"data", flags))
     assert not want(mixed, "1")
     assert holders(mixed) == ""
@@ -130,7 +130,7 @@ def test_a_younger_key_with_data_does_not_let_a_claim_in_beside_the_holder(mixed
     assert holders(mixed) == "2"
 
 
-def test_who_has_the_lock_keeps_it_when_the_order_changes(world: World) -> None:
+def test_holder_keeps_the_lock_when_the_order_changes(world: World) -> None:
     """Below level 6 claims went first."""
     raised(world, 5)
     world.done(SetHistory())
@@ -158,7 +158,7 @@ def test_locks_that_are_kept_are_closed_when_the_history_begins(world: World) ->
     assert not want(world, "1", WantedLock("free"))
 
 
-def test_the_order_changes_without_a_look_at_each_lock_that_is_shared(world: World) -> None:
+def test_order_changes_without_scanning_each_shared_lock(world: World) -> None:
     """There may be more than a server can look at in its election timeout."""
     raised(world, 5)
     world.done(SetHistory())

@@ -105,7 +105,7 @@ def test_the_session_of_a_lock_takes_its_key_along(both: World) -> None:
     assert not held.holder
 
 
-def test_a_semaphore_of_consuls_clients_is_no_lock(both: World) -> None:
+def test_consul_semaphore_is_not_a_lock(both: World) -> None:
     both.done(KvPut(KEY, b'{"Limit":3,"Holders":{}}', SEMAPHORE_FLAGS))
     assert "semaphore" in both.failed(LockAcquire("job", "ours"), "conflict")
 
@@ -152,7 +152,7 @@ def test_a_lock_whose_key_would_be_too_long_is_held_without_it(both: World) -> N
     assert both.grant(LockAcquire(name, "consuls")).token == both.index
 
 
-def test_what_somebody_wrote_into_the_key_outlives_the_lock(both: World) -> None:
+def test_value_written_to_the_key_outlives_the_lock(both: World) -> None:
     grant = both.grant(LockAcquire("job", "ours"))
     both.done(KvDelete(KEY))
     both.done(KvPut(KEY, b"note"))
@@ -198,7 +198,7 @@ def holder(world: World, name: str = "job") -> str:
     return locks.locks[0].holder if locks.locks else ""
 
 
-def test_who_wants_the_lock_itself_waits_for_claims_and_holds_off_later_ones(claimed: World) -> None:
+def test_lock_request_waits_for_claims_and_blocks_later_ones(claimed: World) -> None:
     waits = claimed.run(LockAcquire("job", "s", 60_000))
     assert isinstance(waits, LockGrant)
     assert not waits.token
@@ -212,7 +212,7 @@ def test_who_wants_the_lock_itself_waits_for_claims_and_holds_off_later_ones(cla
     assert holder(claimed) == "s"
 
 
-def test_other_keys_of_a_lease_are_no_claims(claimed: World) -> None:
+def test_other_keys_of_a_lease_are_not_claims(claimed: World) -> None:
     lease = lease_session("1f")
     for key in ("free/other", "free/deep/2f", "1f", "/1f"):
         assert isinstance(claimed.run(KvChange(Put(key, b"", lease))), KvOutcome)

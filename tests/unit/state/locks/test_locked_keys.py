@@ -67,7 +67,7 @@ def test_a_token_sees_the_keys_and_sessions_that_it_may_read(held: World) -> Non
     assert not held.ask(ListLocks(), permissions('{"lock_prefix": {"": "read"}}')).filtered
 
 
-def test_pages_go_on_from_locks_to_keys(held: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pages_continue_from_locks_to_keys(held: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pages, "MAX_LOCKS", 2)
     for name in ("zz", "b", "c"):
         held.grant(LockAcquire(name, "ours"))
@@ -97,7 +97,7 @@ def test_pages_go_on_from_locks_to_keys(held: World, monkeypatch: pytest.MonkeyP
     ],
     ids=lambda change: type(change).__name__,
 )
-def test_who_waits_for_the_list_is_woken_when_a_key_changes_hands(held: World, change: KvPut) -> None:
+def test_list_watcher_is_woken_when_a_key_changes_holder(held: World, change: KvPut) -> None:
     before = held.ask(ListLocks(keys=True)).index
     held.done(KvPut("app/leader", b"still web-1"))
     held.done(KvPut("other", b""))
@@ -116,7 +116,7 @@ def test_an_operator_frees_a_key_and_its_holder_must_notice_first(held: World) -
     held.done(KvPut("app/leader", b"", acquire="ours"))
 
 
-def test_what_is_no_locked_key_is_not_freed(held: World) -> None:
+def test_unlocked_key_is_not_released(held: World) -> None:
     held.done(KvPut("plain", b""))
     for name in ("plain", "missing", "job", "job/.lock"):
         held.refused(ForceLockRelease(name, "why", of_key=True))

@@ -57,7 +57,7 @@ def judge(held: set[str], before: dict[str, int], after: dict[str, int], holders
 
 
 @pytest.mark.parametrize("level", [5, 6])
-def test_who_has_the_oldest_key_has_the_lock_alone(level: int) -> None:
+def test_oldest_key_holds_the_lock_exclusively(level: int) -> None:
     chance, time, claims = seeded(), SECOND, 0
     machine, tokens = Machine.open(":memory:", limits=LIMITS), dict[str, int]()
     first: list[c.Command] = [c.RaiseFeatureLevel(1, level), SetHistory()]

@@ -75,7 +75,7 @@ def test_what_can_not_be_created(world: World, command: CreateSession, reason: s
     assert reason in world.failed(command)
 
 
-def test_expire_names_a_life_and_a_term(world: World) -> None:
+def test_expire_names_a_session_instance_and_a_term(world: World) -> None:
     world.session("s1")
     world.refused(ExpireSessions(2, (("s1", 1),)))
     world.done(ExpireSessions(1, (("s1", 9), ("nobody", 1))))
@@ -136,7 +136,7 @@ def test_a_check_of_the_node_may_be_named_as_one_of_a_service(world: World) -> N
     assert ids(world) == []
 
 
-def test_a_key_that_names_no_session_is_no_obstacle_to_a_restore(world: World) -> None:
+def test_key_without_a_session_does_not_block_a_restore(world: World) -> None:
     """An archive comes from outside: its keys may be held by sessions that it lacks."""
     info, held = ArchiveInfo(1, 1, 0, 1, access_control=False), KvRow("k", 0, 1, 1, 1, 1, "lost", b"")
     world.done(BeginRestore("first", info))
@@ -185,7 +185,7 @@ def test_one_command_ends_no_more_sessions_than_it_has_time_for() -> None:
 
 
 @pytest.mark.parametrize("portion", [1, 2])
-def test_who_is_to_end_early_does_so_whatever_ends_it(portion: int) -> None:
+def test_session_marked_for_early_loss_is_treated_so_however_it_ends(portion: int) -> None:
     """Its holder may not know of the restore, even if its node is gone too before there was time to end the session."""
     world = World(limits=Limits(portion=portion))
     world.done(RaiseFeatureLevel(1, 4))

@@ -204,7 +204,7 @@ def test_a_lock_that_was_taken_before_the_level_can_be_shared_then(world: World)
 # --- places ------------------------------------------------------------------------------------------------------------
 
 
-def test_everybody_says_the_same_number_of_places(many: World) -> None:
+def test_all_holders_must_give_the_same_limit(many: World) -> None:
     take(many, "s1", "l/2")
     assert "has 2 places" in many.failed(ask("s2", "l/3"), "conflict")
     assert "has 2 places" in many.failed(ask("s2", "l+"), "conflict")
@@ -235,7 +235,7 @@ def test_all_or_none(many: World) -> None:
     assert many.value(ListLocks()) == Locks(())
 
 
-def test_whoever_gets_several_locks_makes_way_in_several_queues(many: World) -> None:
+def test_grant_of_several_locks_advances_several_queues(many: World) -> None:
     take(many, "s1", "a")
     take(many, "s2", "a+", "b+")
     take(many, "s3", "b+")
@@ -361,7 +361,7 @@ def test_a_lock_that_was_taken_by_its_key_can_be_given_back_as_a_lock(many: Worl
     assert pairs.pairs[0].session == "", "it would take the lock again"
 
 
-def test_a_semaphore_of_consuls_clients_is_no_counting_lock(many: World) -> None:
+def test_consul_semaphore_is_not_a_counting_lock(many: World) -> None:
     many.done(KvPut("l/.lock", b"{}", SEMAPHORE_FLAGS))
     many.failed(ask("s1", "l/3"), "conflict")
 
@@ -391,7 +391,7 @@ def test_a_session_is_woken_by_its_own_locks_alone(many: World) -> None:
     assert of(many, "s3") == SessionLocks((SessionLock("l", many.index),))
 
 
-def test_who_holds_waits_and_held(many: World) -> None:
+def test_holders_waiters_and_past_holders(many: World) -> None:
     since = many.time
     many.run(ask("s1", "l+", user=ME))
     token = many.index
@@ -437,7 +437,7 @@ def graph(world: World, prefix: str = "") -> LockGraph:
     return world.get(LockGraph, GetLockGraph(prefix))
 
 
-def test_the_graph_names_holders_the_one_before_and_circles(many: World) -> None:
+def test_wait_graph_names_holders_predecessors_and_deadlocks(many: World) -> None:
     take(many, "s1", "a")
     take(many, "s2", "b+")
     take(many, "s3", "b+")
@@ -470,7 +470,7 @@ def test_a_long_graph_says_that_it_is_not_all(many: World, monkeypatch: pytest.M
     assert graph(many).partial
 
 
-def test_a_wait_that_would_close_a_circle_is_refused_if_asked_for(many: World) -> None:
+def test_wait_that_would_deadlock_is_refused_on_request(many: World) -> None:
     take(many, "s1", "a")
     take(many, "s2", "b")
     take(many, "s3", "c")
@@ -483,13 +483,13 @@ def test_a_wait_that_would_close_a_circle_is_refused_if_asked_for(many: World) -
     assert graph(many).circles == (("s1", "s2", "s3"),)
 
 
-def test_a_circle_may_go_through_somebody_who_waits_for_several_locks(many: World) -> None:
+def test_deadlock_may_involve_a_waiter_for_several_locks(many: World) -> None:
     take(many, "s1", "b")
     take(many, "s2", "a", "b")
     assert "circle" in many.failed(ask("s1", "a", refuse=True), "conflict")
 
 
-def test_a_circle_of_others_neither_refuses_a_wait_nor_holds_up_the_search(many: World) -> None:
+def test_deadlock_of_others_neither_refuses_a_wait_nor_stalls_the_search(many: World) -> None:
     take(many, "s1", "a")
     take(many, "s2", "b")
     take(many, "s1", "b")
@@ -498,9 +498,7 @@ def test_a_circle_of_others_neither_refuses_a_wait_nor_holds_up_the_search(many:
     assert isinstance(many.run(ask("s3", "a", refuse=True)), AcquiredLocks)
 
 
-def test_where_too_many_wait_it_is_not_known_whether_there_is_a_circle(
-    many: World, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_deadlock_is_undecided_with_too_many_waiters(many: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lock_graph, "_MAX_SESSIONS", 2)
     take(many, "s1", "a")
     take(many, "s5", "b")
@@ -509,7 +507,7 @@ def test_where_too_many_wait_it_is_not_known_whether_there_is_a_circle(
     many.failed(ask("s5", "a", refuse=True), "busy")
 
 
-def test_circles_of_a_graph() -> None:
+def test_cycles_of_a_graph() -> None:
     edges = {"a": ["b"], "b": ["c", "d"], "c": ["a"], "d": ["e"], "e": ["d", "f"], "g": ["a", "e"]}
     assert lock_graph.circles(edges) == [("a", "b", "c"), ("d", "e")]
     assert lock_graph.circles({str(n): [str(n + 1)] for n in range(5_000)}) == []

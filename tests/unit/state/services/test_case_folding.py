@@ -86,7 +86,7 @@ def test_a_service_or_check_is_removed_by_any_spelling(world: World) -> None:
         assert transaction == Transaction((Step(change=known),))
 
 
-def test_a_transaction_looks_at_them_by_any_spelling(world: World) -> None:
+def test_transaction_finds_ids_in_any_case(world: World) -> None:
     world.done(RaiseFeatureLevel(1, levels.SUPPORTED))
     steps = (Step(Expect("service", "N1", "WEB-1", exists=True)), Step(look=Look("check", "N1", "UP")))
     found = world.machine.query(ReadTransaction(steps), ALLOW_ALL).value

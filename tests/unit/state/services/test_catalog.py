@@ -292,7 +292,7 @@ def test_what_can_not_be_registered(world: World, command: Register, reason: str
     ],
     ids=["one tag", "tags", "id"],
 )
-def test_there_is_more_room_from_level_3_on(world: World, service: ServiceDefinition, reason: str) -> None:
+def test_limits_are_higher_from_level_3(world: World, service: ServiceDefinition, reason: str) -> None:
     command = Register("n", "1", services=(service,), checks=(CheckDefinition(f"service:{service.id}", "", "passing"),))
     assert reason in world.failed(command)
     world.done(RaiseFeatureLevel(world.term, 3))
@@ -342,7 +342,7 @@ def checks(status: CheckStatus, service: str = "") -> tuple[CheckDefinition, ...
     ],
     ids=["new and critical", "turning critical", "of a node with many services", "going with their node"],
 )
-def test_a_command_with_many_checks_looks_at_the_node_once(world: World, before: Register, command: Command) -> None:
+def test_command_with_many_checks_reads_the_node_once(world: World, before: Register, command: Command) -> None:
     """Not once for each check: that took a leader its office."""
     world.done(before)
     sessions = [CreateSession(f"s{n}", "n1", node_checks=()) for n in range(MANY)]
@@ -440,7 +440,7 @@ def test_instances_in_the_mesh(world: World) -> None:
 
 
 @pytest.mark.parametrize(("readable", "seen"), [(("web-proxy",), 0), (("web",), 0), (("web", "web-proxy"), 1)])
-def test_proxies_are_shown_to_those_who_may_read_them_and_the_service(
+def test_proxies_are_shown_to_tokens_that_may_read_them_and_the_service(
     world: World, readable: tuple[str, ...], seen: int
 ) -> None:
     world.done(Register("n1", "1", services=(WEB, ServiceDefinition("p", "web-proxy")), service_details=(PROXY,)))
@@ -468,7 +468,7 @@ def test_instances_by_their_address(world: World) -> None:
     assert (found(), world.ask(query).index) == (["db"], 4)
 
 
-def test_who_waits_for_the_list_of_services_is_told_of_another_port_from_level_3_on(world: World) -> None:
+def test_service_list_watcher_is_woken_by_a_new_port_from_level_3(world: World) -> None:
     def told(port: int) -> bool:
         world.done(Register("n1", "1", services=(ServiceDefinition("db", "db", port=port),)))
         return ("services",) in world.machine.changes
@@ -570,7 +570,7 @@ def test_the_same_details_again_change_nothing(world: World) -> None:
     assert world.content() == before
 
 
-def test_other_settings_of_a_proxy_wake_who_watches_the_mesh_and_not_who_counts_services(world: World) -> None:
+def test_proxy_changes_wake_mesh_watchers_and_not_service_counters(world: World) -> None:
     command = Register("n1", "1", services=(ServiceDefinition("p", "web-proxy"),), service_details=(PROXY,))
     world.done(command)
     other = msgspec.structs.replace(PROXY, mesh='{"Proxy":{"DestinationServiceName":"web","LocalServicePort":80}}')
@@ -585,7 +585,7 @@ def test_coordinates_in_one_command_are_bounded() -> None:
     world.failed(UpdateCoordinates((("n1", Coordinate()), ("n2", Coordinate()))))
 
 
-def test_an_index_is_known_without_the_answer_unless_rights_are_restricted(world: World) -> None:
+def test_index_is_known_without_the_answer_unless_permissions_are_restricted(world: World) -> None:
     world.done(Register("n1", "1", services=(WEB,)))
     world.done(Register("n2", "1"))
     assert world.machine.index_of(ServiceHealth("web"), ALLOW_ALL) == world.ask(ServiceHealth("web")).index == 1

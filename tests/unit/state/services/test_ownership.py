@@ -98,7 +98,7 @@ def test_only_the_owner_removes_services(world: World) -> None:
     claim(world, "h1", FIRST)
 
 
-def test_agents_that_tell_no_run_are_judged_as_before(world: World) -> None:
+def test_agents_without_a_run_id_are_treated_as_before(world: World) -> None:
     world.done(Register("h1", "10.0.0.1", "id-1", services=(WEB,)))
     text = world.failed(Register("h1", "10.0.0.2", "id-2"), "conflict")
     assert text == "node name 'h1' is reserved by node id 'id-1'"
@@ -106,7 +106,7 @@ def test_agents_that_tell_no_run_are_judged_as_before(world: World) -> None:
     claim(world, "old", AgentRun("upgraded"), "id-3")
 
 
-def test_only_a_run_that_takes_the_node_needs_the_right_to_it(world: World) -> None:
+def test_only_a_run_that_takes_the_node_needs_permission_for_it(world: World) -> None:
     """So an agent registers a service in the name of who may write that alone."""
 
     def needed(run: AgentRun) -> set[str]:
@@ -117,7 +117,7 @@ def test_only_a_run_that_takes_the_node_needs_the_right_to_it(world: World) -> N
     assert needed(SECOND) == {"service", "node"}
 
 
-def test_who_speaks_for_a_node(world: World) -> None:
+def test_which_agent_speaks_for_a_node(world: World) -> None:
     """The beats of any other agent do not keep it alive."""
     lives_for = world.machine.lives_for
     assert lives_for("h1", "id-1", "run1") is True

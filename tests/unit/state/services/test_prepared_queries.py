@@ -110,7 +110,7 @@ def test_a_query_goes_with_its_session(world: World) -> None:
     assert found(world, "stays") == "web"
 
 
-def test_who_may_see_and_change_them(world: World) -> None:
+def test_permissions_to_see_and_change_queries(world: World) -> None:
     world.done(CreateSession("s1", "", ttl_ms=10_000, node_checks=()))
     put(world, "id-1", "web", "a")
     put(world, "id-2", "web", session="s1")
@@ -156,7 +156,7 @@ def instances(world: World, query: ServiceHealth, authorizer: Authorizer = DENY_
     return [entry.service.service.name for entry in world.get(Health, query, authorizer).entries]
 
 
-def test_a_query_lends_its_tokens_rights_for_what_it_asks_alone(lending: World) -> None:
+def test_query_lends_its_token_only_for_what_it_selects(lending: World) -> None:
     assert instances(lending, ServiceHealth("web", prepared="id-1")) == ["web"]
     assert instances(lending, ServiceHealth("WEB", prepared="id-1")) == ["web"]
     for other in (
@@ -170,7 +170,7 @@ def test_a_query_lends_its_tokens_rights_for_what_it_asks_alone(lending: World) 
         assert instances(lending, msgspec.structs.replace(other, prepared=""), ALLOW_ALL), "there is something to see"
 
 
-def test_a_query_lends_its_tokens_rights_where_it_fails_over_to(lending: World) -> None:
+def test_query_lends_its_token_where_it_fails_over(lending: World) -> None:
     def lends(service: str = "web", datacenter: str = "dc2", *, mesh: bool = False) -> bool:
         asked = ServiceHealth(service, mesh, prepared="id-1")
         return lending.machine.failing_over(asked, datacenter) is not None
@@ -218,7 +218,7 @@ def test_only_the_secret_gives_a_query_a_token(lending: World) -> None:
     ],
     ids=lambda one: next(iter(one)),
 )
-def test_who_changes_a_query_lends_its_token_for_no_other_instances(lending: World, wider: dict[str, Any]) -> None:
+def test_editing_a_query_lends_its_token_for_no_other_instances(lending: World, wider: dict[str, Any]) -> None:
     narrow = PreparedQuery("web", "a", tags=("t",), only_passing=True, node_meta={"a": "b"}, service_meta={"a": "b"})
     lending.done(PutPreparedQuery("id-1", narrow, create=False, secret_hash=OWNER))
     kept = msgspec.structs.replace(narrow, token="owner", service="WEB", near="n1", ttl="1s")
@@ -230,7 +230,7 @@ def test_who_changes_a_query_lends_its_token_for_no_other_instances(lending: Wor
     lending.done(msgspec.structs.replace(change, owner=""))  # management can make such a token too
 
 
-def test_what_a_query_does_not_choose_is_not_shown_with_its_rights(lending: World) -> None:
+def test_unselected_instances_are_not_shown_with_the_lent_token(lending: World) -> None:
     checks = (CheckDefinition("bad", "", "critical", "bad"), CheckDefinition("old", "", "warning", "old"))
     services = (
         ServiceDefinition("new", "web", tags=("v2",)),
@@ -257,7 +257,7 @@ def test_what_a_query_does_not_choose_is_not_shown_with_its_rights(lending: Worl
     assert ("prepared-queries",) in topics
 
 
-def test_who_may_not_read_a_query_is_told_its_outline(lending: World) -> None:
+def test_token_that_may_not_read_a_query_gets_its_outline(lending: World) -> None:
     lending.done(CreateSession("s1", "", ttl_ms=10_000, node_checks=()))
     secret = {
         "session": "s1",
@@ -295,7 +295,7 @@ def test_who_may_not_read_a_query_is_told_its_outline(lending: World) -> None:
 UUIDS = [f"00000000-0000-0000-0000-00000000000{digit}" for digit in "0123456789abcdef"]
 
 
-def test_an_id_is_nobodys_name_and_drawn() -> None:
+def test_id_is_generated_and_differs_from_all_names() -> None:
     world = World()
     world.done(RaiseFeatureLevel(world.term, levels.SUPPORTED))
     put(world, UUIDS[0], "web", "prod-db")
@@ -309,7 +309,7 @@ def test_an_id_is_nobodys_name_and_drawn() -> None:
     assert found(world, "prod-db") == "web"
 
 
-def test_a_token_has_a_share_of_the_places_and_management_the_last_ones() -> None:
+def test_token_has_a_quota_and_the_last_slots_are_reserved_for_management() -> None:
     world = World(limits=Limits(prepared_queries=16))
     world.done(RaiseFeatureLevel(world.term, levels.SUPPORTED))
 

@@ -58,7 +58,7 @@ def test_each_status_is_that_of_the_services_own_view() -> None:
         world.close()
 
 
-def test_of_very_many_each_is_told() -> None:
+def test_each_of_very_many_is_reported() -> None:
     world = World()
     services = tuple(ServiceDefinition(f"s{number}", f"s{number}") for number in range(300))
     world.done(Register("n1", "10.0.0.1", services=services, checks=(CheckDefinition("up", "", "critical"),)))
@@ -81,7 +81,7 @@ def test_what_a_token_may_not_read_counts_nowhere() -> None:
     assert not is_common(TROUBLES, only_services)
 
 
-def test_a_long_reason_is_cut() -> None:
+def test_long_reason_is_truncated() -> None:
     world = World()
     checks = tuple(
         CheckDefinition(id, "", "critical", of, notes="x" * 2 * LONGEST_REASON)
@@ -106,7 +106,7 @@ def test_its_index_moves_with_checks_and_instances() -> None:
     assert troubles(world) == Troubles()
 
 
-def test_a_service_is_well_for_those_who_may_not_see_the_instance_that_is_not() -> None:
+def test_service_is_healthy_for_tokens_that_cannot_see_its_failing_instance() -> None:
     world = World()
     for node, status in (("n1", "critical"), ("n2", "passing")):
         checks = (CheckDefinition("up", "", status),)

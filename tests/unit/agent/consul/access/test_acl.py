@@ -186,7 +186,7 @@ async def test_a_service_that_may_not_be_seen_is_deregistered_like_one_that_does
     assert strings["db"] == strings["none"] == (404, "Unknown service 'x'")
 
 
-async def test_a_prepared_query_lends_the_rights_of_its_token_for_its_own_service_alone(guarded: Guarded) -> None:
+async def test_prepared_query_lends_its_token_only_for_its_own_service(guarded: Guarded) -> None:
     for service in ("web", "db"):
         body = {"Node": "n", "Address": "10.0.0.9", "Service": {"Service": service}}
         await guarded.as_root("PUT", "/v1/catalog/register", body)
@@ -214,7 +214,7 @@ async def test_a_prepared_query_lends_the_rights_of_its_token_for_its_own_servic
     assert (await guarded.get("/v1/query/lent/execute")).json["Nodes"] == []
 
 
-async def test_nobody_lends_a_token_whose_secret_he_does_not_know(guarded: Guarded) -> None:
+async def test_lending_a_token_requires_its_secret(guarded: Guarded) -> None:
     accessor = (await guarded.as_root("GET", "/v1/acl/token/self")).json["AccessorID"]
     world = guarded.cluster.world
     world.failed(PutPreparedQuery("q", PreparedQuery("web", "stolen", token=accessor)), "denied")
@@ -255,7 +255,7 @@ async def test_beyond_the_connections_only_management_is_answered(guarded: Guard
     assert await status(guarded.root) == (429, False), "without access control there is no management"
 
 
-async def test_a_session_without_a_ttl_is_renewed_by_those_who_may_write_it_alone(guarded: Guarded) -> None:
+async def test_renewing_a_session_without_ttl_requires_write_permission(guarded: Guarded) -> None:
     await guarded.made("/v1/acl/policy", Name="see", Rules='session_prefix "" { policy = "read" }')
     token = await guarded.made("/v1/acl/token", Policies=[{"Name": "see"}])
     session = f"/v1/session/renew/{(await guarded.made('/v1/session/create'))['ID']}"
@@ -375,7 +375,7 @@ async def test_the_audit_log_has_what_is_asked_for_through_the_client_library_an
     ]
 
 
-async def test_whoever_lacks_the_right_is_told_so_before_what_is_wrong_with_a_request(guarded: Guarded) -> None:
+async def test_permission_error_precedes_validation_errors(guarded: Guarded) -> None:
     own = {"X-Consul-Token": (await guarded.made("/v1/acl/token"))["SecretID"]}
     for path in ("policy", "role", "token", "auth-method", "binding-rule"):
         got = await guarded.ask("PUT", f"/v1/acl/{path}", b"{", own)
@@ -383,7 +383,7 @@ async def test_whoever_lacks_the_right_is_told_so_before_what_is_wrong_with_a_re
         assert (await guarded.as_root("PUT", f"/v1/acl/{path}", b"{")).status == 400
 
 
-async def test_a_service_takes_no_check_of_another_one_through_any_door(guarded: Guarded) -> None:
+async def test_service_cannot_take_over_another_services_check_through_any_api(guarded: Guarded) -> None:
     check = {"CheckID": "up", "TTL": "1h"}
     assert (
         await guarded.as_root("PUT", "/v1/agent/service/register", {"Name": "orders", "Check": check})
@@ -418,7 +418,7 @@ async def test_a_denied_transaction_says_in_a_header_what_is_missing(guarded: Gu
     assert f"AccessorID '{made['AccessorID']}' lacks permission 'key:" in got.headers["x-coordd-reason"]
 
 
-async def test_only_who_shows_a_token_is_told_that_there_is_more(guarded: Guarded) -> None:
+async def test_filtered_header_is_sent_only_to_callers_with_a_token(guarded: Guarded) -> None:
     await guarded.made("/v1/event/fire/secret")
     token = (await guarded.made("/v1/acl/token"))["SecretID"]
     for path in ("/v1/event/list", "/v1/catalog/nodes", "/v1/catalog/services"):
@@ -433,7 +433,7 @@ async def test_what_is_ruled_as_a_whole_has_no_name() -> None:
     assert got.text.startswith("Permission denied: anonymous token lacks permission 'operator:read'. ")
 
 
-async def test_a_query_without_a_name_is_shown_to_who_knows_its_id(guarded: Guarded) -> None:
+async def test_unnamed_query_is_visible_by_its_id(guarded: Guarded) -> None:
     service = {"Service": "web"}
     session = (await guarded.made("/v1/session/create", NodeChecks=[]))["ID"]
     named = (await guarded.as_root("POST", "/v1/query", {"Name": "secret", "Service": service})).json["ID"]

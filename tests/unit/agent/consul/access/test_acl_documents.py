@@ -5,7 +5,7 @@ from tests.unit.agent.consul.access.test_acl import READ
 from tests.unit.agent.consul.served import Got, Guarded
 
 
-async def test_whoever_may_write_acls_sees_the_secrets_of_others_as_long_as_he_may(guarded: Guarded) -> None:
+async def test_acl_write_sees_other_secrets_only_while_it_has_the_permission(guarded: Guarded) -> None:
     other = await guarded.made("/v1/acl/token")
     policy = await guarded.made("/v1/acl/policy", Name="all", Rules='acl = "write"')
     await guarded.made("/v1/acl/role", Name="admin", Policies=[{"Name": "all"}])
@@ -19,7 +19,7 @@ async def test_whoever_may_write_acls_sees_the_secrets_of_others_as_long_as_he_m
     assert (await guarded.get(path, **own)).json["SecretID"] == "<hidden>"
 
 
-async def test_the_key_of_secrets_is_never_sealed_for_everybody(guarded: Guarded) -> None:
+async def test_sealing_key_is_never_sealed_for_the_anonymous_token(guarded: Guarded) -> None:
     await guarded.made("/v1/acl/policy", Name="all", Rules='acl = "write"')
     nobody = (await guarded.as_root("GET", "/v1/acl/tokens")).json[0]["AccessorID"]
     await guarded.made(f"/v1/acl/token/{nobody}", Policies=[{"Name": "all"}])
@@ -28,7 +28,7 @@ async def test_the_key_of_secrets_is_never_sealed_for_everybody(guarded: Guarded
     assert any(one.details.key for one in tokens)
 
 
-async def test_what_may_be_asked_about_rights(guarded: Guarded) -> None:
+async def test_authorize_endpoint_requests(guarded: Guarded) -> None:
     rules = 'operator = "write" service_prefix "" { policy = "write" } key_prefix "a/" { policy = "write" }'
     await guarded.made("/v1/acl/policy", Name="some", Rules=rules)
     token = await guarded.made("/v1/acl/token", Policies=[{"Name": "some"}])
@@ -58,7 +58,7 @@ async def test_what_may_be_asked_about_rights(guarded: Guarded) -> None:
         assert (got.status, got.text) == (500, text)
 
 
-async def test_an_expanded_token_shows_all_that_it_has_its_rights_from(guarded: Guarded) -> None:
+async def test_expanded_token_shows_all_sources_of_its_permissions(guarded: Guarded) -> None:
     policy = await guarded.made("/v1/acl/policy", Name="app", Rules=READ)
     identity = {"NodeIdentities": [{"NodeName": "n", "Datacenter": "dc2"}] * 2}
     role = await guarded.made("/v1/acl/role", Name="team", Policies=[{"Name": "app"}], **identity)

@@ -48,7 +48,7 @@ async def with_secrets() -> tuple[Guarded, dict[str, str]]:
     ],
     ids=lambda one: "-".join(map(str, (*one, *next(iter(one.values())).values()))) if isinstance(one, dict) else None,
 )
-async def test_a_transaction_tells_nothing_of_what_is_hidden(operation: dict[str, Any], writes: bool) -> None:
+async def test_transaction_reveals_nothing_hidden(operation: dict[str, Any], writes: bool) -> None:
     served, token = await with_secrets()
     served.cluster.world.done(Register("there", "10.0.0.7"))
     also = [{"KV": {"Verb": "set", "Key": "mine", "Value": ""}}] if writes else []
@@ -97,7 +97,7 @@ async def test_no_refusal_names_what_is_hidden() -> None:
         lambda name: RegisterService(ServiceDefinition(name, "web")),
     ],
 )
-async def test_an_agent_tells_programs_on_its_host_nothing_of_what_is_hidden(ask: Callable[[str], LocalBody]) -> None:
+async def test_agent_reveals_nothing_hidden_to_local_programs(ask: Callable[[str], LocalBody]) -> None:
     served, token = await with_secrets()
     registered = served.agent.registry.registered
     told = []

@@ -87,7 +87,7 @@ async def test_a_login_gives_what_its_rules_bind_until_its_time_is_over(ready: G
     ],
     ids=["key", "expired", "issuer", "audience", "rule", "no policy", "name", "list", "endless", "unsigned", "text"],
 )
-async def test_who_does_not_fit_gets_nothing(ready: Guarded, token: str) -> None:
+async def test_login_without_a_matching_rule_gets_no_token(ready: Guarded, token: str) -> None:
     before = ready.cluster.world.content()
     got = await login(ready, token)
     assert got.status == 403, got
@@ -137,7 +137,7 @@ async def test_a_login_makes_a_new_token_and_changes_none(ready: Guarded) -> Non
     assert not world.machine.accessor_is_free("new")
 
 
-async def test_a_key_of_another_kind_is_no_way_in(ready: Guarded) -> None:
+async def test_key_of_another_algorithm_is_refused(ready: Guarded) -> None:
     """With HS256 the public key itself would be the secret."""
     with pytest.raises((jwt.InvalidKeyError, InvalidError)):
         bearer(pem(KEY), "HS256")

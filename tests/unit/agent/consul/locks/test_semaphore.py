@@ -53,7 +53,7 @@ async def holders(served: Served) -> list[str]:
     return list(json.loads(got.body)["Holders"]) if got.status == 200 else []
 
 
-async def test_as_many_hold_it_as_there_are_places(served: Served) -> None:
+async def test_holders_are_bounded_by_the_limit(served: Served) -> None:
     async with place(served) as first:
         second = place(served)
         await second.acquire()
@@ -71,7 +71,7 @@ async def test_as_many_hold_it_as_there_are_places(served: Served) -> None:
     assert (await served.get("/v1/kv/pool/?keys")).status == 404
 
 
-async def test_places_of_consuls_clients_count_until_their_session_ends(served: Served) -> None:
+async def test_slots_of_consul_clients_count_until_their_session_ends(served: Served) -> None:
     theirs = await served.session(Behavior="delete", LockDelay=0)
     await served.put(f"/v1/kv/pool/{theirs}?acquire={theirs}&flags={FLAGS}")
     content = {"Limit": 2, "Holders": {theirs: True}}
@@ -110,7 +110,7 @@ async def test_a_holder_whose_keys_are_deleted_or_restored_gives_up(served: Serv
         lock.check()
 
 
-async def test_a_holder_that_may_no_longer_read_its_place_is_told_so(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_holder_that_loses_read_permission_on_its_slot_is_notified(monkeypatch: pytest.MonkeyPatch) -> None:
     served = Served()
     lock = place(served)
 
@@ -125,7 +125,7 @@ async def test_a_holder_that_may_no_longer_read_its_place_is_told_so(monkeypatch
         lock.check()
 
 
-async def test_a_holder_keeps_its_place_while_the_way_there_is_cut(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_holder_keeps_its_slot_during_a_partition(monkeypatch: pytest.MonkeyPatch) -> None:
     """It is in another datacenter. The session lives as long as it is renewed in time."""
     monkeypatch.setattr("coordd.client.locks.PAUSE_SECONDS", 0.01)
     served = Served()

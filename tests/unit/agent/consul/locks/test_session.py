@@ -155,7 +155,7 @@ async def test_the_text_for_an_invalid_session_begins_as_patroni_expects() -> No
     assert got.text.startswith("invalid session")
 
 
-async def test_what_is_no_uuid_is_no_session_id() -> None:
+async def test_session_id_must_be_a_uuid() -> None:
     got = await Served().put("/v1/kv/a?acquire=x")
     assert (got.status, got.text) == (500, "failed session lookup: index error: UUID must be 36 characters")
 

@@ -168,7 +168,7 @@ async def test_services_that_choose_the_same_id_have_a_check_each() -> None:
     assert await shown() == {}
 
 
-async def test_instances_that_register_the_same_check_by_itself_have_one_each() -> None:
+async def test_instances_that_register_the_same_standalone_check_get_one_each() -> None:
     served = await registered({"Name": "web", "ID": "w1"}, {"Name": "web", "ID": "w2"})
     for instance in ("w1", "w2", "w1", "w2"):
         await served.put("/v1/agent/check/register", {"Name": "alive", "TTL": "1m", "ServiceID": instance})
@@ -190,7 +190,7 @@ async def test_a_services_check_may_name_the_service_and_the_last_one_of_an_id_c
     assert {name: (one["Name"], one["ServiceID"]) for name, one in found.items()} == {"c": ("last", "web")}
 
 
-async def test_a_number_that_is_no_port_counts_as_none() -> None:
+async def test_invalid_port_number_counts_as_no_port() -> None:
     tagged = {"a": {"Address": "h", "Port": -1}, "b": {"Address": "h", "Port": 1}}
     served = await registered({"Name": "a", "Port": -1, "TaggedAddresses": tagged}, {"Name": "b", "Port": 70_000})
     shown = (await served.get(SERVICES)).json
@@ -272,7 +272,7 @@ async def test_only_ttl_checks_are_reported_for() -> None:
     assert (await served.put("/v1/agent/check/pass/none")).status == 404
 
 
-async def test_checks_by_themselves() -> None:
+async def test_standalone_checks() -> None:
     served = await registered({"Name": "web"})
     assert (await served.put("/v1/agent/check/register", {"Name": "disk", "TTL": "1m"})).status == 200
     of_service = {"Name": "deep", "ID": "d", "service_id": "web", "TTL": "1m", "Status": "passing", "Notes": "n"}
@@ -293,7 +293,7 @@ async def test_checks_by_themselves() -> None:
 # --- health and maintenance -------------------------------------------------------------------------------------------
 
 
-async def test_health_is_told_by_the_status_too() -> None:
+async def test_health_is_also_reported_by_http_status() -> None:
     served = await registered(
         {"ID": "w1", "Name": "web", "Check": {"TTL": "1m", "Status": "passing"}},
         {"ID": "w2", "Name": "web", "Check": {"TTL": "1m", "Status": "warning"}},
@@ -342,7 +342,7 @@ async def test_maintenance_is_a_check_with_its_reason() -> None:
 # --- the agent itself -------------------------------------------------------------------------------------------------
 
 
-async def test_what_it_tells_about_itself(served: Served) -> None:
+async def test_agent_self_endpoint(served: Served) -> None:
     told = (await served.get("/v1/agent/self")).json
     assert (told["Config"]["NodeName"], told["Config"]["Datacenter"]) == ("here", "dc1")
     tags = told["Member"]["Tags"]
@@ -462,7 +462,7 @@ def denial(accessor: str, right: str) -> str:
     return f"Permission denied: token with AccessorID '{accessor}' lacks permission '{permission}' on \"{name}\""
 
 
-async def test_each_call_is_judged_by_the_callers_token() -> None:
+async def test_each_call_is_authorized_with_the_callers_token() -> None:
     served = await registered({"Name": "web", "Check": {"TTL": "1m"}}, {"Name": "db", "Check": {"TTL": "1m"}})
     web = with_permissions(served, "web", {"service": {"web": "write", "db": "read"}})
     for method, target, body, right in (
@@ -523,7 +523,7 @@ async def test_a_check_whose_id_another_service_has_chosen() -> None:
     assert set((await served.ask("GET", CHECKS, headers=web)).json) == {"service:web:web"}
 
 
-async def test_no_id_with_the_services_own_behind_it_takes_a_check_from_another_service() -> None:
+async def test_check_id_with_a_service_suffix_cannot_take_over_another_services_check() -> None:
     served = await registered({"Name": "db", "ID": "db:1", "Check": {"TTL": "1m"}})
     before = (await served.get(CHECKS)).json
     web = with_permissions(served, "web", {"service": {"web": "write"}})
@@ -558,7 +558,7 @@ async def test_no_id_with_the_services_own_behind_it_takes_a_check_from_another_
         ("", SetMaintenance("old", "x")),
     ],
 )
-async def test_rights_are_judged_by_what_is_there_when_a_change_takes_effect(
+async def test_permissions_are_checked_against_the_state_when_the_change_applies(
     path: str, body: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Other registrations may have come before, while this one waited for the disk. Without a path: over the local socket."""

@@ -162,7 +162,7 @@ async def test_the_type_of_a_check_follows_from_its_definition(
         assert (await served.get(f"/v1/health/node/x?filter=Name=={name}")).json[0]["Type"] == shown
 
 
-async def test_a_definition_of_a_check_may_have_fields_that_nobody_knows(served: Served) -> None:
+async def test_check_definition_may_have_unknown_fields(served: Served) -> None:
     check = {"Name": "a", "Definition": {"TCP": "x:1", "IntervalDuration": "5s"}}
     assert (await served.put("/v1/catalog/register", {"Node": "x", "Address": "1", "Check": check})).json is True
     (found,) = (await served.get("/v1/health/node/x")).json
@@ -176,7 +176,7 @@ async def test_of_one_check_that_is_given_twice_the_last_counts(served: Served) 
     assert (found["Status"], found["Definition"]) == ("passing", {})
 
 
-async def test_a_long_output_is_cut(served: Served) -> None:
+async def test_long_output_is_truncated(served: Served) -> None:
     check = {"CheckID": "c", "Output": "x" * 20_000}
     assert (await served.put("/v1/catalog/register", {"Node": "x", "Address": "1", "Check": check})).json is True
     assert len((await served.get("/v1/health/node/x")).json[0]["Output"]) == MAX_OUTPUT
@@ -336,7 +336,7 @@ async def test_lists_of_checks(filled: Served) -> None:
 
 
 @pytest.mark.parametrize("path", ["health/state/any", "health/checks/web"])
-async def test_who_waits_is_told_of_a_node_that_came_meanwhile(filled: Served, path: str) -> None:
+async def test_blocking_query_wakes_for_a_new_node(filled: Served, path: str) -> None:
     target = f"/v1/{path}?node-meta=rack:r1"
     before = await filled.get(target)
     waiting = asyncio.create_task(filled.get(f"{target}&index={before.index}&wait=1m"))
@@ -369,7 +369,7 @@ async def test_each_spelling_of_a_name_has_its_own_tags(filled: Served) -> None:
         assert {name: found.get(name) for name in ("Web", "web")} == {"Web": ["v3"], "web": ["Blue", "v1", "v2"]}
 
 
-async def test_removal_tells_what_is_absent_from_what_is_forbidden(filled: Served) -> None:
+async def test_deregistration_distinguishes_missing_from_forbidden(filled: Served) -> None:
     world = filled.cluster.world
     world.done(AclBootstrap("root", b"\2" * 32))
     world.done(AclPutPolicy("see", '{"node_prefix": {"": "read"}, "service_prefix": {"": "read"}}'))

@@ -26,7 +26,7 @@ def reads(served: Served) -> int:
     return sum(isinstance(body, Read) for body in served.cluster.bodies)
 
 
-async def test_many_who_ask_at_once_share_one_read_and_its_reply(served: Served) -> None:
+async def test_concurrent_callers_share_one_read_and_its_reply(served: Served) -> None:
     await served.cluster.apply(KvPut("a", b"1"))
     first = await served.get("/v1/kv/a")
     before = reads(served)
@@ -45,7 +45,7 @@ async def test_what_one_token_may_see_is_not_shown_to_another(served: Served) ->
         assert (await served.get("/v1/kv/a", **{"X-Consul-Token": "other"})).status == 403
 
 
-async def test_an_error_is_told_each_time_and_ends_with_its_cause(served: Served) -> None:
+async def test_error_is_returned_each_time_until_its_cause_is_gone(served: Served) -> None:
     await served.get("/v1/kv/a")
     served.cluster.fault = NoLeaderError("gone")
     for _ in range(2):
@@ -137,7 +137,7 @@ async def test_each_is_shown_what_is_there_now(served: Served, parsed: list[byte
     assert parsed == [READ] * 2
 
 
-async def test_the_rest_of_another_request_is_no_request(served: Served, parsed: list[bytes]) -> None:
+async def test_remainder_of_another_request_is_not_parsed_as_a_request(served: Served, parsed: list[bytes]) -> None:
     await served.cluster.apply(KvPut("a", b"1"))
     async with wires(served.application) as (wire,):
         for _ in range(3):

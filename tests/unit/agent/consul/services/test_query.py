@@ -65,7 +65,7 @@ async def test_it_is_replaced_and_deleted(served: Served) -> None:
     assert "non-existent" in (await served.ask("DELETE", path)).text
 
 
-async def test_who_waits_for_a_change_hears_that_it_was_deleted(served: Served) -> None:
+async def test_blocking_query_wakes_on_deletion(served: Served) -> None:
     path = f"/v1/query/{(await post(served)).json['ID']}"
     waiting = asyncio.create_task(served.get(f"{path}?index={(await served.get(path)).index}&wait=1m"))
     await asyncio.sleep(0)
@@ -97,7 +97,7 @@ async def test_what_is_on_the_very_node_comes_first(with_instances: Served) -> N
         assert got.json["Nodes"][0]["Service"]["Port"] == port
 
 
-async def test_the_address_that_a_proxy_tells_is_what_is_near(with_instances: Served) -> None:
+async def test_forwarded_address_is_used_for_near(with_instances: Served) -> None:
     await post(with_instances)
     for _ in range(16):
         got = await with_instances.get("/v1/query/q/execute?near=_ip", **{"X-Forwarded-For": "10.0.0.2, 10.0.0.9"})
@@ -180,11 +180,11 @@ async def test_a_template_is_not_carried_out_by_its_id(served: Served) -> None:
         assert (got.status, got.headers.get("x-consul-knownleader")) == (500, "false")
 
 
-async def test_the_body_is_judged_before_the_id() -> None:
+async def test_body_is_validated_before_the_id() -> None:
     assert (await Served().put("/v1/query/x", [])).status == 400
 
 
-async def test_nothing_is_no_definition(served: Served) -> None:
+async def test_empty_body_is_not_a_definition(served: Served) -> None:
     query_id = (await post(served)).json["ID"]
     got = await served.put(f"/v1/query/{query_id}")
     assert (got.status, got.text) == (500, "Invalid prepared query: Must be bound to a session")

@@ -50,7 +50,7 @@ async def test_a_node_that_is_down_takes_its_instances_with_it_and_one_with_a_wa
     assert await services(served) == {"web": ("critical", 0, 1)}
 
 
-async def test_maintenance_is_told_with_its_reason(served: Served) -> None:
+async def test_maintenance_is_reported_with_its_reason(served: Served) -> None:
     begun = CheckDefinition("_service_maintenance:web", "", "critical", "web", notes="new disks")
     await served.cluster.apply(on("n1", "web", begun, check("critical", "web")))
     (one,) = (await served.get("/v1/coordd/troubles")).json["Services"]
@@ -61,14 +61,14 @@ async def test_maintenance_is_told_with_its_reason(served: Served) -> None:
     assert await services(served) == {"web": ("warning", 2, 3)}
 
 
-async def test_all_services_of_a_node_that_is_down_are_told() -> None:
+async def test_all_services_of_a_failed_node_are_reported() -> None:
     served = Served()
     many = tuple(ServiceDefinition(f"s{number}", f"s{number}") for number in range(250))
     await served.cluster.apply(Register("n1", "10.0.0.1", services=many, checks=(check("critical"),)))
     assert await services(served) == {one.name: ("critical", 0, 1) for one in many}
 
 
-async def test_of_very_many_older_servers_tell_the_last_by_their_checks_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_older_servers_report_the_last_of_many_by_their_checks_only(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coordd_agent.consul.services.unhealthy._MOST", 1)
     served = Served()
     served.cluster.tells_troubles = False
@@ -77,7 +77,7 @@ async def test_of_very_many_older_servers_tell_the_last_by_their_checks_alone(mo
     assert await services(served) == {"a": ("critical", 0, 1), "b": ("critical", 0, 0)}
 
 
-async def test_all_who_wait_share_one_read_also_after_a_long_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_waiters_share_one_read_even_after_a_long_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coordd_agent.consul.caller.REQUEST_S", 0.1)
     served = Served()
     await served.cluster.apply(on("n1", "web", check("critical", "web")))
