@@ -280,7 +280,7 @@ def test_a_leader_hands_over_and_sends_no_state(make_world: MakeWorld) -> None:
 def test_no_client_is_admitted_without_a_state_to_authorize_it(follower: World) -> None:
     follower.node.lose_state("a flipped bit", follower.now)
     with pytest.raises(NoLeaderError, match="damaged"):
-        Authority(follower.node, None).require("", KvGet("k0"))
+        Authority(follower.node, None, lambda: follower.wall).require("", KvGet("k0"))
 
 
 def test_client_is_sent_to_another_server(tmp_path_factory: pytest.TempPathFactory) -> None:
