@@ -1,7 +1,7 @@
-"""Runs SQL queries on the files of a server, for people: read-only, without secrets, and limited.
+"""Run operators' SQL queries on a server's files: read-only, without secrets, and bounded.
 
 The replicated state can be read while its server runs. The log is locked, so it is copied first.
-SQLite's authorizer decides what a query may do, so no clever way of writing it gets around that.
+SQLite's authorizer decides what a query may do, so no SQL syntax can bypass the rules.
 """
 
 import secrets
@@ -26,7 +26,7 @@ from coordd.storage.replay import add_journal
 
 LOG = "raft.db"
 HIDDEN = frozenset({"secret_sha256", "sealed", "config", "client", "replies", "data", "checksum"})
-"""Columns that are null in results: secrets, and what was derived from them or works like them."""
+"""Columns that are null in results: secrets, and values that derive from them or act like them."""
 HIDDEN_IN = frozenset(
     {
         ("token_details", "key"),
@@ -54,8 +54,8 @@ _UNREADABLE_TABLES = ("sqlite_dbpage", "dbstat")
 _STEPS_BETWEEN_LOOKS = 10_000
 _COPIES = 5
 _READER = f"log_{secrets.token_hex(16)}"
-"""The one view that may read hidden columns. Part of a query that has the same name could read them
-too, so nobody can know this name beforehand."""
+"""The only view that may read hidden columns. A subquery with the same name could read them too, so
+the name is random."""
 _MAKE_VIEWS = f"""
 CREATE TEMP VIEW {_READER} AS SELECT idx, term, entry_kind(data) AS kind, entry_text(data) AS text FROM entries;
 CREATE TEMP VIEW log AS SELECT idx, term, kind, text FROM {_READER};
@@ -76,14 +76,14 @@ class Inspection:
     def tables(self) -> list[dict[str, Any]]:
         """Return name, number of rows and columns of each table and view."""
         names = [*self._database.table_names(), *(view for (view,) in self._connection.execute(_TEMPORARY_VIEWS))]
-        found = []
+        tables = []
         for name in sorted(names):
             (rows,) = self._connection.execute(f'SELECT count(*) FROM "{name}"').fetchone()  # noqa: S608 - from the schema
             columns = [
                 column for (column,) in self._connection.execute("SELECT name FROM pragma_table_info(?)", (name,))
             ]
-            found.append({"name": name, "rows": rows, "columns": columns})
-        return found
+            tables.append({"name": name, "rows": rows, "columns": columns})
+        return tables
 
     def schema(self) -> str:
         """Return the SQL that has created the tables."""
@@ -95,17 +95,17 @@ class Inspection:
         until = time.monotonic() + seconds
         self._connection.set_progress_handler(lambda: time.monotonic() > until, _STEPS_BETWEEN_LOOKS)
         try:
-            found = self._database.query(sql)
-            taken = [row for _, row in zip(range(rows + 1), found, strict=False)]
+            cursor = self._database.query(sql)
+            fetched = [row for _, row in zip(range(rows + 1), cursor, strict=False)]
         except (sqlite3.Error, sqlite3.Warning, ValueError) as error:
             if getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_INTERRUPT:
-                raise TimedOutError(f"the query took longer than {seconds:g} s: ask for less") from error
+                raise TimedOutError(f"the query took longer than {seconds:g} s; narrow it") from error
             if getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_AUTH:
                 raise InvalidError("only SELECT is allowed, of the tables that are listed without a query") from error
-            raise InvalidError(f"that is no query: {error}") from error
+            raise InvalidError(f"invalid query: {error}") from error
         finally:
             self._connection.set_progress_handler(None, 0)
-        return taken[:rows], len(taken) > rows
+        return fetched[:rows], len(fetched) > rows
 
 
 _TEMPORARY_VIEWS = f"SELECT name FROM sqlite_temp_schema WHERE type = 'view' AND name != '{_READER}'"  # noqa: S608 - the name above
@@ -124,23 +124,24 @@ def _authorize(action: int, first: str | None, second: str | None, database: str
 
 @contextmanager
 def open_state(place: Path) -> Iterator[Inspection]:
-    """Open the replicated state in a data folder or a file. Raises: NotFoundError, ConfigError."""
+    """Open the replicated state in a data directory or a file. Raises: NotFoundError,
+    ConfigError."""
     if is_directory(place):
-        found = sorted(
+        files = sorted(
             [*place.glob("state-*.db"), *(place / SERVER.folder).glob("state-*.db")],
-            key=lambda path: path.stat().st_mtime,
+            key=lambda file: file.stat().st_mtime,
         )
-        if not found:
-            raise NotFoundError(f"{place} holds no replicated state: name a server's data folder or a state file")
-        place = found[-1]
+        if not files:
+            raise NotFoundError(f"{place} holds no replicated state: name a server's data directory or a state file")
+        place = files[-1]
     with _opened(place) as connection:
         yield Inspection(connection)
 
 
 @contextmanager
 def open_log(place: Path) -> Iterator[Inspection]:
-    """Open a copy of the log in a data folder or a file. The view `log` has its entries in readable
-    form. Raises: NotFoundError, ConfigError, BusyError."""
+    """Open a copy of the log in a data directory or a file. The view `log` has its entries in
+    readable form. Raises: NotFoundError, ConfigError, BusyError."""
     path = place
     if is_directory(place):
         path = next((path for path in (place / LOG, place / SERVER.folder / LOG) if exists(path)), place / LOG)
@@ -167,7 +168,9 @@ def _copy(path: Path, directory: Path) -> Path:
                     shutil.copyfile(path.with_name(name), directory / name)
             after = path.stat()
         except FileNotFoundError as error:
-            raise NotFoundError(f"there is no {path}: name a server's data folder or a copy of its raft.db") from error
+            raise NotFoundError(
+                f"there is no {path}: name a server's data directory or a copy of its raft.db"
+            ) from error
         except OSError as error:
             raise ConfigError(f"{path} can't be copied to be read: {error.strerror}") from error
         if (before.st_mtime_ns, before.st_size) == (after.st_mtime_ns, after.st_size):
@@ -194,7 +197,7 @@ def _connect(path: Path) -> sqlite3.Connection:
     except sqlite3.OperationalError:
         if exists(path.with_name(f"{path.name}-wal")):
             raise
-        # A copy without its write-ahead log, in a folder where SQLite can't create one.
+        # A copy without its write-ahead log, in a directory where SQLite can't create one.
         return _tried(path, "mode=ro&immutable=1")
 
 

@@ -1,21 +1,21 @@
-"""Limited places that callers share, so that nobody takes them all.
+"""Concurrency quotas per token, connection and host.
 
-    places = Places(1024, "requests to dc1")
+    quota = Quota(1024, "requests to dc1")
     caller = (OF_TOKEN, "4f1c…"), (OF_CONNECTION, b"\\0a1")
-    places.take(caller)     # BusyError if he has his share already, or if all places are taken
+    quota.acquire(caller)   # BusyError if the caller has reached its share, or the quota is exhausted
     …
-    places.leave(caller)
+    quota.release(caller)
 
-Every queue, cache and wait that strangers can fill has such places.
+Every queue, cache and wait that unauthenticated clients can fill has a quota.
 
-- **Who takes a place** is told apart by his token, his connection and his host. A place counts for
-  each of these, and each has its share. Tokens that nobody has checked are counted together:
-  otherwise whoever invents tokens would have many shares.
-- **What is left for others:** a sixteenth of the places is for callers who are trusted, such as those
-  with a management token. The cluster's own work takes no place, and has room beside them.
-- **Reads that wait for a change** have places of their own: they last for minutes, and quick requests
-  must not wait for their end.
-- **A place is free as soon as its client goes**, also if it cancels its request or is cut off.
+- **A caller** is identified by its token, its connection and its host. A slot counts against each
+  of these, and each has its own share. Unverified tokens are counted together; otherwise inventing
+  tokens would give a caller many shares.
+- **A reserve** of one sixteenth is for trusted callers, such as management tokens. The cluster's
+  own work takes no slots, and has capacity beyond them.
+- **Blocking reads** have a separate quota: they last for minutes, and must not delay quick
+  requests.
+- **A slot is released as soon as its client leaves**, even if it cancels or is disconnected.
 """
 
 import hashlib
@@ -27,14 +27,14 @@ from typing import Any, NamedTuple, TypeAlias
 from coordd.errors import BusyError
 
 RESERVED = 16
-"""One of so many places is left for trusted callers."""
+"""1/RESERVED of the slots is reserved for trusted callers."""
 
 _MAX_ACCEPTED = 4096
 _MAX_KEY_LENGTH = 64
 
 
 class Share(NamedTuple):
-    """How much one party may have."""
+    """The fraction of a quota that one party may use."""
 
     part: float
     whose: str
@@ -48,22 +48,22 @@ OF_CONNECTION = Share(1 / 4, "over this connection", binds_trusted=True)
 UNAUTHENTICATED = Share(1 / 4, "without a valid token")
 
 Caller: TypeAlias = tuple[tuple[Share, Hashable], ...]
-"""The parties for which a place counts, by their names."""
+"""The parties against which a slot counts, each with its name."""
 
 
 class OverShareError(BusyError):
-    """This caller asks for too much. Others may still be served."""
+    """This caller has exceeded its share. Other callers may still be served."""
 
     def __init__(self, text: str, party: tuple[Share, Hashable] | None = None) -> None:
         super().__init__(text)
         self.party = party
-        """The party that has its share already."""
+        """The party that has reached its share."""
 
 
 class Places:
     def __init__(self, maximum: int, what: str, trusts: Callable[[Any], bool] = lambda name: False) -> None:
-        """`what` names the places in error messages. `trusts` returns whether a caller is trusted,
-        by the name of the first party."""
+        """`what` names the slots in error messages. `trusts` gets the name of a caller's first
+        party, and returns whether the caller is trusted."""
         self.maximum = maximum
         self.taken = 0
         self._what = what
@@ -74,36 +74,36 @@ class Places:
         return self.taken
 
     def take(self, caller: Caller, count: int = 1, *, trusted: bool = False) -> None:
-        """Take places. Whoever has none gets one, if there is room. Raises: BusyError; then none is
-        taken."""
-        of, maximum, after = self._of, self.maximum, self.taken + count
+        """Acquire `count` slots, or none. A caller's first slot is exempt from its share. Raises:
+        BusyError."""
+        used_by, maximum, total = self._of, self.maximum, self.taken + count
         for party in caller:
-            now = of.get(party, 0) + count
+            used = used_by.get(party, 0) + count
             if (
-                now > party[0].part * maximum
-                and now > 1
+                used > party[0].part * maximum
+                and used > 1
                 and (party[0].binds_trusted or not (trusted or self._trusts(caller[0][1])))
             ):
                 raise OverShareError(f"too many {self._what} {party[0].whose}; try again after a pause", party)
-        if after > maximum - maximum // RESERVED and (after > maximum or not (trusted or self._trusts(caller[0][1]))):
+        if total > maximum - maximum // RESERVED and (total > maximum or not (trusted or self._trusts(caller[0][1]))):
             raise BusyError(f"too many {self._what}; try again after a pause")
-        self.taken = after
+        self.taken = total
         for party in caller:
-            of[party] = of.get(party, 0) + count
+            used_by[party] = used_by.get(party, 0) + count
 
     def leave(self, caller: Caller, count: int = 1) -> None:
-        """Give back places that this caller has taken."""
+        """Release slots that this caller has acquired."""
         self.taken -= count
-        of = self._of
+        used_by = self._of
         for party in caller:
-            if left := of[party] - count:
-                of[party] = left
+            if left := used_by[party] - count:
+                used_by[party] = left
             else:
-                del of[party]
+                del used_by[party]
 
     @contextmanager
     def one(self, caller: Caller) -> Iterator[None]:
-        """Hold a place during the block. Raises: BusyError."""
+        """Hold one slot during the block. Raises: BusyError."""
         self.take(caller)
         try:
             yield
@@ -119,8 +119,8 @@ def token_key(token: str) -> str | bytes:
 
 
 class Accepted:
-    """The tokens that were accepted last. Only these have shares of their own. The anonymous token
-    never has one, because anybody can use it."""
+    """The most recently accepted tokens. Only these have their own shares. The anonymous token
+    never has one, because any client can use it."""
 
     def __init__(self) -> None:
         self._tokens: OrderedDict[str | bytes, None] = OrderedDict()
@@ -142,7 +142,7 @@ class Accepted:
 
 
 class Held:
-    """The places that one request holds."""
+    """The slots that one request holds."""
 
     __slots__ = ("_caller", "_places", "count")
 
@@ -152,16 +152,16 @@ class Held:
 
     @property
     def load(self) -> float:
-        """The fraction of all places that is in use, by any caller."""
+        """Return the fraction of the quota that all callers together use."""
         return self._places.taken / self._places.maximum
 
     def take(self, count: int) -> None:
-        """Take more places. Raises: BusyError."""
+        """Acquire more slots. Raises: BusyError."""
         self._places.take(self._caller, count)
         self.count += count
 
     def leave(self, count: int) -> None:
-        """Give back so many places, or all that are held if there are fewer."""
+        """Release `count` slots, or all held slots if there are fewer."""
         if count := min(count, self.count):
             self._places.leave(self._caller, count)
             self.count -= count

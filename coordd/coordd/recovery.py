@@ -1,13 +1,16 @@
-"""Founds a new cluster from one surviving server, after most servers were lost for good.
+"""Disaster recovery: bootstrap a new cluster from one surviving server after the quorum is
+permanently lost.
 
-Nobody can prove what was committed, so an operator must decide (`coordctl operator recover`):
+It can't be proved which entries were committed, so an operator must decide (`coordctl operator
+recover`):
 
-1. `look` tells what the folder of a stopped server holds.
-2. `plan` tells which survivor has the newest log, and what to do on each host.
-3. `found_anew` changes the folder of that server.
+1. `inspect_server` reads the data directory of a stopped server.
+2. `plan` chooses the survivor with the newest log, and lists the steps for each host.
+3. `force_new_cluster` rewrites that server's data directory.
 
-The new cluster has a new id, and its first server a new incarnation. So servers that still have the
-old log and the new cluster refuse each other (rules 75, 76). The others must join empty.
+The new cluster has a new id, and its first server a new incarnation. So the new cluster and servers
+with the old log refuse each other (rules 75, 76). The other servers must join with empty data
+directories.
 """
 
 import shutil
@@ -36,14 +39,14 @@ from coordd.storage.log_store import LogStore
 from coordd.types import Configuration, HardState, Index, LogSlice, LogWrite, Member, Term, server_name
 
 KEPT = "before-recovery"
-"""Folder in the data folder for a copy of the old files. Later copies get a number."""
+"""Subdirectory of the data directory for a copy of the old files. Later copies get a number."""
 _COPIED = ("identity.json", HIGH_WATER, JOURNAL, "raft.db*", "state-*")
 _TAIL_BYTES = 1 << 20
 
 
 class Survivor(msgspec.Struct, frozen=True, order=True):
-    """The end of a survivor's log. Operators carry it from host to host as `name/term/index`. The
-    log with the greater last term is newer, and of equal terms the longer one (thesis 3.6.1)."""
+    """The last position in a survivor's log. Operators pass it between hosts as `name/term/index`.
+    The log with the higher last term is newer; with equal terms, the longer one (thesis 3.6.1)."""
 
     term: Term
     index: Index
@@ -57,12 +60,12 @@ class Survivor(msgspec.Struct, frozen=True, order=True):
         """Read the form `name/term/index`. Raises: InvalidError."""
         name, *numbers = text.split("/")
         if not name or len(numbers) != 2 or not all(number.isascii() and number.isdigit() for number in numbers):
-            raise InvalidError(f"{text[:64]!r} is no survivor: one is written name/term/index, as `recover` prints it")
+            raise InvalidError(f"invalid survivor {text[:64]!r}: expected NAME/TERM/INDEX, as `recover` prints it")
         return cls(int(numbers[0]), int(numbers[1]), name)
 
 
 class DirectoryContent(msgspec.Struct, frozen=True):
-    """The content of a stopped server's folder."""
+    """The content of a stopped server's data directory."""
 
     folder: Path
     member: Member
@@ -71,7 +74,7 @@ class DirectoryContent(msgspec.Struct, frozen=True):
     committed: Index
     """Entries up to this index are known to be committed."""
     written: str
-    """When the last write in the log was made; "" if the end of the log has none."""
+    """The time of the last write in the log; "" if the end of the log has none."""
     damage: str
     """What is wrong with the log or the state; "" if both are complete."""
 
@@ -85,12 +88,12 @@ class Plan(msgspec.Struct, frozen=True):
     """Pairs of a host and what to do there, in order."""
 
 
-# --- looking ----------------------------------------------------------------------------------------------------------
+# --- inspecting -------------------------------------------------------------------------------------------------------
 
 
 def look(config: Path) -> DirectoryContent:
-    """Read the folder of the stopped server with this configuration file, without changing it.
-    Raises: ConfigError, InUseError, NotFoundError, DamagedError, StorageError."""
+    """Read the data directory of the stopped server with this configuration file, without changing
+    it. Raises: ConfigError, InUseError, NotFoundError, DamagedError, StorageError."""
     kind = GroupSettings if config.resolve().parents[1].name == DIRECTORY else ServerSettings
     settings = load(kind, config)
     directory = settings.data_dir
@@ -112,9 +115,10 @@ def _look(directory: Path, name: str) -> DirectoryContent:
     recovered = examined[1].recovered
     configuration = recovered.newest_configuration
     assert configuration is not None
-    # If log and identity name different clusters, `found_anew` was interrupted and must be repeated.
-    begun = identity.cluster_id not in ("", configuration.cluster_id)
-    member = configuration.named(name) if begun else configuration.member(identity.server)
+    # If log and identity name different clusters, `force_new_cluster` was interrupted and must be
+    # repeated.
+    interrupted = identity.cluster_id not in ("", configuration.cluster_id)
+    member = configuration.named(name) if interrupted else configuration.member(identity.server)
     if member is None:
         raise ConflictError(f"{name} was removed from its cluster before: choose among the others")
     damage = "its log lacks entries that it had acknowledged" if recovered.forgot else ""
@@ -140,60 +144,61 @@ def _last_write(tail: LogSlice) -> str:
 
 
 def plan(found: DirectoryContent, survivors: Sequence[Survivor]) -> Plan:
-    """Return what the operator must do. `found` is from the server where the operator is, which
-    must be among the survivors. Raises: ConflictError, NotFoundError."""
+    """Return the steps for the operator. `content` is from the local server, which must be among
+    the survivors. Raises: ConflictError, NotFoundError."""
     members = {member.name: member for member in found.configuration.members}
-    names = [one.name for one in survivors]
+    names = [survivor.name for survivor in survivors]
     for name in names:
         if name not in members:
-            raise NotFoundError(f"{name} is no member of this cluster: it has {', '.join(sorted(members))}")
+            raise NotFoundError(
+                f"{name} is not a member of this cluster, whose members are {', '.join(sorted(members))}"
+            )
     if len(set(names)) < len(names):
         raise ConflictError("a survivor is named twice")
     if found.end not in survivors:
-        raise ConflictError(f"name this server as it is now, too: {found.end}")
+        raise ConflictError(f"also list this server, with its current position: {found.end}")
     if has_quorum(voter_sets_of(found.configuration), lambda server: server_name(server) in names):
         raise ConflictError(f"a majority is left ({', '.join(names)}): start it, and nothing is lost")
     chosen = max(survivors)
     lost = tuple(sorted(set(members) - set(names)))
-    word = " ".join(map(str, survivors))
+    arguments = " ".join(map(str, survivors))
     steps = [
-        (name, "stop the server for good, if it runs anywhere, and move its data folder away") for name in sorted(lost)
+        (name, "stop the server permanently, if it runs anywhere, and move its data directory away")
+        for name in sorted(lost)
     ]
-    steps.append((chosen.name, f"coordctl operator recover {word} --write"))
+    steps.append((chosen.name, f"coordctl operator recover {arguments} --write"))
     steps.append((chosen.name, "start the server: it leads a cluster of its own, and answers"))
     for name in [*sorted(set(names) - {chosen.name}), *lost]:
         member = members[name]
-        aside = "" if name in lost else "stop the server, move its data folder away, and "
-        steps.append((name, f"{aside}start the server with an empty data folder"))
+        preparation = "" if name in lost else "stop the server, move its data directory away, and "
+        steps.append((name, f"{preparation}start the server with an empty data directory"))
         adding = f"--raft {member.raft_address} --client {member.client_address} --public-key '{member.public_key}'"
         steps.append((chosen.name, f"coordctl operator raft add-peer {name} {adding}"))
     return Plan(chosen.name, lost, _may_be_lost(found, chosen), tuple(steps))
 
 
 def _may_be_lost(found: DirectoryContent, chosen: Survivor) -> tuple[str, ...]:
-    strings = [
-        f"What was written after entry {chosen.index} of term {chosen.term} is lost: only the lost servers had it."
+    warnings = [
+        f"Everything written after entry {chosen.index} of term {chosen.term} is lost: only the lost servers had it."
     ]
     if chosen.name == found.end.name:
         if found.written:
-            strings.append(f"The last write that is left was made at {found.written}.")
+            warnings.append(f"The last write that is left was made at {found.written}.")
         if found.committed < chosen.index:
-            strings.append(
-                f"What stands behind entry {found.committed} may never have been acknowledged, and counts from now on."
-            )
-    strings.append(
-        "Fencing tokens that were given out after that may be given out again: reset what remembers the highest."
+            warnings.append(f"Entries after {found.committed} may never have been acknowledged, but now take effect.")
+    warnings.append(
+        "Fencing tokens that were issued after that may be issued again: reset systems that store the highest token."
     )
-    return tuple(strings)
+    return tuple(warnings)
 
 
 # --- writing ----------------------------------------------------------------------------------------------------------
 
 
 def found_anew(found: DirectoryContent) -> Path:
-    """Make this server a cluster of one, with everything that it holds. Returns the folder with a
-    copy of the old files. After a crash in between the server refuses to start until this is
-    repeated. Raises: ConflictError, InUseError, StorageError."""
+    """Make this server a single-node cluster with all its data, and return the directory with a
+    copy of the old files. If this is interrupted, the server refuses to start until it is repeated.
+    Raises: ConflictError, InUseError, StorageError."""
     if found.damage:
         raise ConflictError(
             f"{found.member.name} can't be the first server of a new cluster: {found.damage}; choose the next newest"
@@ -207,8 +212,8 @@ def _found_anew(found: DirectoryContent) -> Path:
     lock = DirectoryLock(directory)
     try:
         if _look(directory, name) != found:
-            raise ConflictError(f"{directory} has changed since it was looked at: begin again")
-        kept = _copy(directory)
+            raise ConflictError(f"{directory} has changed since it was inspected: start again")
+        backup = _copy(directory)
         identity = msgspec.structs.replace(new_identity(name), boot=1, cluster_id=uuid.uuid4().hex)
         write_identity(directory, identity)
     finally:
@@ -216,14 +221,16 @@ def _found_anew(found: DirectoryContent) -> Path:
     me = msgspec.structs.replace(found.member, id=identity.server, voter=True, promote=False, replaces=None)
     me = msgspec.structs.replace(me, standby=msgspec.UNSET)
     _append(directory, name, Configuration(identity.cluster_id, found.configuration.cluster_name, (me,)))
-    return kept
+    return backup
 
 
 def _append(directory: Path, name: str, configuration: Configuration) -> None:
-    """Append the new configuration, in a term in which nobody has ever led. With that the
-    high-water mark no longer asks for missing entries. The feature level rises before the
-    configuration changes, as it would soon anyway. So the state keeps the id with which passwords
-    are salted."""
+    """Append the new configuration, in a term that never had a leader.
+
+    The high-water mark then no longer requires the missing entries. The feature level rises before
+    the configuration changes, as it soon would anyway, so that the state keeps the cluster id with
+    which passwords are salted.
+    """
     store = LogStore.open(directory, name)
     try:
         recovered = store.recover()
@@ -237,20 +244,20 @@ def _append(directory: Path, name: str, configuration: Configuration) -> None:
 
 
 def _copy(directory: Path) -> Path:
-    """Copy the files of the server into a new folder. Raises: StorageError, with nothing changed."""
-    kept = next(path for number in range(1, 1000) if not exists(path := directory / _kept_name(number)))
+    """Copy the server's files into a new directory. Raises: StorageError, with nothing changed."""
+    backup = next(path for number in range(1, 1000) if not exists(path := directory / _kept_name(number)))
     files = sorted({path for pattern in _COPIED for path in directory.glob(pattern) if is_file(path)})
     try:
-        kept.mkdir(DIRECTORY_MODE)
+        backup.mkdir(DIRECTORY_MODE)
         for path in files:
-            shutil.copy2(path, kept / path.name)
-            sync_path(kept / path.name)
-        sync_directory(kept)
+            shutil.copy2(path, backup / path.name)
+            sync_path(backup / path.name)
+        sync_directory(backup)
         sync_directory(directory)
     except OSError as error:
-        shutil.rmtree(kept, ignore_errors=True)
+        shutil.rmtree(backup, ignore_errors=True)
         raise StorageError(f"no copy of {directory} can be made, so nothing was changed: {error}") from error
-    return kept
+    return backup
 
 
 def _kept_name(number: int) -> str:

@@ -1,1 +1,1 @@
-"""Files with a cluster's state, and the way back to any moment."""
+"""Backup files, and point-in-time restore."""

@@ -1,17 +1,15 @@
-"""Reads and writes the file of a backup: a gzipped tar of `meta.json`, `state.bin` and
-`SHA256SUMS`, like Consul's snapshots.
+"""Read and write backup files: a gzipped tar of `meta.json`, `state.bin` and `SHA256SUMS`, like
+Consul's snapshots.
 
-`state.bin` holds the portions of `messages.archive`, each preceded by its length in four bytes.
-Consul's tools can verify such a file and read its index, but only coordd understands its content.
+`state.bin` holds the chunks of `messages.archive`, each preceded by a four-byte length. Consul's
+tools can verify such a file and read its index, but only coordd understands its content.
 
-A damaged file is noticed before anybody uses it: `read` verifies all of it against the checksums
-inside. The checksum of the packed file itself follows at the end, as the comment of an empty gzip
-member. It also covers bits of the packed data that have no meaning, because a disk that flips those
-can't be trusted either.
+`read` verifies all checksums before the content is used. A checksum of the compressed file follows
+at the end, as the comment of an empty gzip member. It also covers padding bits, because a disk that
+flips those can't be trusted either.
 
-**Groups.** Each cluster has an archive of its own. In a backup of a cluster with groups, those of
-the groups follow behind the first one, and `Meta.groups` tells how long each is. `archive_of` takes
-one of them out.
+**Raft groups.** Each group has its own archive. They follow the root cluster's archive in the same
+file, and `Meta.groups` has their lengths. `archive_of` extracts one.
 """
 
 import gzip
@@ -37,36 +35,36 @@ from coordd.state.backups.archived_rows import deletes_its_keys, past, require_r
 
 FORMAT = "coordd-1"
 MAX_BYTES = 16 * 1024**3
-"""Largest state in an archive. A small file may claim to hold a huge one."""
+"""Maximum size of the unpacked state. A small file may claim a huge one."""
 _META_BYTES = 64 * 1024
 _PIECE = 1024 * 1024
 _LENGTH = struct.Struct(">I")
 _LEVEL = 1
-"""Compression level of gzip. Level 6 would save a tenth, and take twice as long."""
+"""gzip level. Level 6 would be a tenth smaller, and take twice as long."""
 
 
 class GroupArchive(msgspec.Struct, frozen=True, rename="pascal"):
-    """What a backup holds of a group."""
+    """Describes the archive of one Raft group in a backup."""
 
     name: str
     cluster_id: str = msgspec.field(name="ClusterID")
     prefixes: tuple[str, ...]
-    """The keys that lived there."""
+    """The prefixes that the group owned."""
     size: int = 0
     """Length of its archive, or 0 if the group could not be read."""
 
 
 def groups_with_keys(found: Groups) -> tuple[GroupArchive, ...]:
-    """Return the groups that have keys. Until the last ones have arrived, all are in the first
-    cluster, too."""
+    """Return the groups that own keys. Until a move is complete, its keys count as the root
+    cluster's."""
     prefixes: dict[str, list[str]] = {}
-    for home in found.homes:
-        if home.cluster and home.prefix and home.stage:
-            prefixes.setdefault(home.cluster, []).append(home.prefix)
+    for owner in found.homes:
+        if owner.cluster and owner.prefix and owner.stage:
+            prefixes.setdefault(owner.cluster, []).append(owner.prefix)
     return tuple(
-        GroupArchive(one.name, one.cluster_id, tuple(prefixes[one.name]))
-        for one in found.groups
-        if one.name in prefixes
+        GroupArchive(group.name, group.cluster_id, tuple(prefixes[group.name]))
+        for group in found.groups
+        if group.name in prefixes
     )
 
 
@@ -89,14 +87,14 @@ class Meta(msgspec.Struct, frozen=True, rename="pascal"):
     rows: dict[str, int] = {}
     """Number of rows of each table."""
     others: int = 0
-    """How many bytes at the end of `state.bin` belong to tables that are not restored. Without
-    these, entries of the log can't be applied (`point_in_time.py`)."""
+    """The number of bytes at the end of `state.bin` that belong to tables which are not restored.
+    Replaying the log needs them (`point_in_time.py`)."""
     cluster_id: str = msgspec.field(name="ClusterID", default="")
-    """Empty if an earlier version has made the file. Two clusters may share a name."""
+    """Empty in files of earlier versions. Two clusters may share a name."""
     groups: tuple[GroupArchive, ...] = ()
     """The groups whose archives follow, in this order."""
     group_of: str = ""
-    """The name of the first cluster, if this is the archive of a group."""
+    """The name of the root cluster, if this is a group's archive."""
 
     @property
     def info(self) -> ArchiveInfo:
@@ -107,7 +105,7 @@ class Meta(msgspec.Struct, frozen=True, rename="pascal"):
 
 
 class ArchiveWriter:
-    """Collects portions in a temporary file, and then writes the archive."""
+    """Collects chunks in a temporary file, and then writes the archive."""
 
     def __init__(self, spool: IO[bytes]) -> None:
         self._spool = spool
@@ -119,7 +117,7 @@ class ArchiveWriter:
         self.group_of = ""
 
     def add(self, chunk: bytes, *, other: bool = False) -> None:
-        """Add a portion. `other` marks one of a table that is not restored. These must come last."""
+        """Add a chunk. `other` marks a table that is not restored; those chunks must come last."""
         self._spool.write(_LENGTH.pack(len(chunk)) + chunk)
         self._size += _LENGTH.size + len(chunk)
         if other:
@@ -171,7 +169,8 @@ def write(into: IO[bytes], meta: Meta, state: IO[bytes]) -> None:
 
 
 def fill_up(file: IO[bytes], block: int, rest: int) -> None:
-    """Make the archive's size modulo `block` equal `rest`, as for etcd's snapshots."""
+    """Pad the archive so that its size modulo `block` equals `rest`, as etcd's snapshots
+    require."""
     packed = file.seek(0, io.SEEK_END) - _SEAL_BYTES
     file.seek(packed)
     file.write(_seal("-" * ((rest - packed - 2 * len(_seal("")) - 64) % block)))
@@ -181,7 +180,7 @@ def fill_up(file: IO[bytes], block: int, rest: int) -> None:
 
 
 def _seal(comment: str) -> bytes:
-    """Return an empty gzip member with this comment, which is mostly a digest."""
+    """Return an empty gzip member with this comment, usually a digest."""
     return b"\x1f\x8b\x08\x10\0\0\0\0\0\xff" + comment.encode() + b"\0\x03\0" + bytes(8)
 
 
@@ -189,7 +188,7 @@ _SEAL_BYTES = len(_seal("0" * 64))
 
 
 class _Hashed:
-    """A file that computes the digest of what is written to it."""
+    """A file wrapper that computes the digest of the written data."""
 
     def __init__(self, inner: IO[bytes]) -> None:
         self.sha256 = hashlib.sha256()
@@ -225,27 +224,28 @@ class ArchivedKey(NamedTuple):
     flags: int
     value: bytes
     lasting: bool = True
-    """False if the key ended with a session or lease."""
+    """False if the key is deleted with its session or lease."""
 
 
 @dataclass(frozen=True)
 class Archive:
-    """An archive that was verified."""
+    """A verified archive."""
 
     meta: Meta
     _state: IO[bytes]
     _missing: frozenset[str] = frozenset()
-    """Sessions that hold keys, but are not in the archive. Nothing would ever end them, so these
-    keys are restored without a holder."""
+    """Sessions that hold keys but are not in the archive. They would never expire, so their keys
+    are restored unlocked."""
 
     def chunks(self, *, others: bool = False) -> Iterator[bytes]:
-        """Yield the portions to restore, or with `others` all portions as they are in the file."""
+        """Yield the chunks to restore, or with `others` all chunks as they are in the file."""
         end = self.meta.size - (0 if others else self.meta.others)
         for chunk in self._read(0, end):
             yield chunk if others or not self._missing else _freed(chunk, self._missing)
 
     def past(self) -> Iterator[BringPast]:
-        """Yield the commands that bring what a restore leaves out to a new cluster."""
+        """Yield the commands that import this backup's timeline and history settings into a new
+        cluster."""
 
         def rows_of(table: str) -> Iterator[tuple[Any, ...]]:
             for chunk in self._read(self.meta.size - self.meta.others, self.meta.size):
@@ -255,32 +255,34 @@ class Archive:
 
     def _read(self, begin: int, end: int) -> Iterator[bytes]:
         while begin < end:
-            self._state.seek(begin)  # somebody else may read at the same time
+            self._state.seek(begin)  # another iterator may be reading the same file
             chunk = self._state.read(_LENGTH.unpack(self._state.read(_LENGTH.size))[0])
             begin = self._state.tell()
             yield chunk
 
     def chunks_with(self, wanted: Callable[[str], bool], *, others: bool = True) -> Iterator[bytes]:
-        """Yield the portions to restore with these keys alone. Without `others` they have nothing
-        but keys, for another cluster than their own: no session holds them there, and those that
-        ended with one are left out."""
-        ending = frozenset[str]() if others else self._ending_sessions()
+        """Yield the chunks to restore, with only the wanted keys.
+
+        Without `others`, the chunks contain nothing but keys, for restoring into a different group.
+        These keys are unlocked, and ephemeral ones are omitted.
+        """
+        ephemeral = frozenset[str]() if others else self._ending_sessions()
         for chunk in self.chunks():
-            found = []
+            tables = []
             for table, rows in _chunk(chunk):
                 if table == "kv":
-                    rows = tuple(row for row in rows if wanted(row[0]) and _holder(row) not in ending)
+                    rows = tuple(row for row in rows if wanted(row[0]) and _holder(row) not in ephemeral)
                     rows = rows if others else tuple((*row[:-2], "", row[-1]) for row in rows)
                 if rows and (others or table == "kv"):
-                    found.append((table, rows))
-            if found:
-                yield msgspec.msgpack.encode(found)
+                    tables.append((table, rows))
+            if tables:
+                yield msgspec.msgpack.encode(tables)
 
     def keys(self) -> Iterator[ArchivedKey]:
         """Yield all keys, from the table `kv`. SQLite stores the flags as a signed number."""
-        ending = self._ending_sessions()
+        ephemeral = self._ending_sessions()
         for row in self._rows("kv"):
-            yield ArchivedKey(row[0], row[1] % 2**64, row[-1], _holder(row) not in ending)
+            yield ArchivedKey(row[0], row[1] % 2**64, row[-1], _holder(row) not in ephemeral)
 
     def _ending_sessions(self) -> frozenset[str]:
         """Return the sessions that delete their keys when they end."""
@@ -297,7 +299,7 @@ class Archive:
 
     def values(self) -> Iterator[tuple[str, bytes]]:
         """Yield each key with its value."""
-        return ((one.key, one.value) for one in self.keys())
+        return ((key.key, key.value) for key in self.keys())
 
 
 def read(source: IO[bytes], spool: IO[bytes]) -> Archive:
@@ -307,8 +309,8 @@ def read(source: IO[bytes], spool: IO[bytes]) -> Archive:
         sums, meta_text, size = _unpack(source, spool)
     except (tarfile.TarError, zlib.error, EOFError, OSError) as error:
         raise InvalidError(f"failed to read snapshot file: {error}") from error
-    found = {"meta.json": hashlib.sha256(meta_text).hexdigest(), "state.bin": _sum_of(spool)}
-    for name, digest in found.items():
+    digests = {"meta.json": hashlib.sha256(meta_text).hexdigest(), "state.bin": _sum_of(spool)}
+    for name, digest in digests.items():
         if f"{digest}  {name}" not in sums.splitlines():
             raise InvalidError(f'failed checking integrity of snapshot: hash check failed for "{name}"')
     try:
@@ -317,16 +319,16 @@ def read(source: IO[bytes], spool: IO[bytes]) -> Archive:
         raise InvalidError(f"meta.json of the snapshot can't be read: {error}") from error
     if meta.format != FORMAT:
         raise InvalidError(
-            "this snapshot was not made by coordd, or by a later version; `coordctl import consul --from FILE` takes one of Consul"
+            "unknown snapshot format: not coordd's, or from a later version; for Consul's use `coordctl import consul --from FILE`"
         )
     if meta.size != size:
-        raise InvalidError("the snapshot is cut off")
+        raise InvalidError("the snapshot is truncated")
     _check_seal(source, meta)
     return Archive(meta, spool, _check_chunks(Archive(meta, spool)))
 
 
 def read_meta(source: IO[bytes]) -> Meta:
-    """Return the description in an archive without verifying it. Raises: InvalidError."""
+    """Return an archive's metadata without verifying it. Raises: InvalidError."""
     try:
         with (
             gzip.GzipFile(fileobj=source, mode="rb") as unpacked,
@@ -340,16 +342,16 @@ def read_meta(source: IO[bytes]) -> Meta:
 
 
 def archive_of(backup: IO[bytes], group: str = "") -> IO[bytes]:
-    """Return the archive of the first cluster in a backup, or that of a group. Raises:
-    InvalidError, NotFoundError if the backup has nothing of the group."""
-    place = _place(backup, group)
-    is_whole = len(place) == backup.seek(0, io.SEEK_END)
-    backup.seek(place.start)
-    return backup if is_whole else _taken_out(backup, len(place))
+    """Return the root cluster's archive from a backup, or a group's. Raises: InvalidError,
+    NotFoundError if the backup lacks the group."""
+    extent = _place(backup, group)
+    is_whole = len(extent) == backup.seek(0, io.SEEK_END)
+    backup.seek(extent.start)
+    return backup if is_whole else _taken_out(backup, len(extent))
 
 
 def meta_of(backup: IO[bytes], group: str = "") -> Meta:
-    """Return the description of such an archive without verifying it. Raises: as `archive_of`."""
+    """Return the metadata of such an archive without verifying it. Raises: as `archive_of`."""
     backup.seek(_place(backup, group).start)
     return read_meta(backup)
 
@@ -361,14 +363,14 @@ def _place(backup: IO[bytes], group: str) -> range:
     except InvalidError:
         if group:
             raise
-        groups = ()  # `read` says what is wrong with the file
+        groups = ()  # `read` reports what is wrong with the file
     end = backup.seek(0, io.SEEK_END)
-    places = {}
-    for one in reversed(groups):
-        places[one.name], end = range(end - one.size, end), end - one.size
-    if group and not places.get(group):
+    extents = {}
+    for archive in reversed(groups):
+        extents[archive.name], end = range(end - archive.size, end), end - archive.size
+    if group and not extents.get(group):
         raise NotFoundError(f"the backup has no keys of the group {group}")
-    return places[group] if group else range(end)
+    return extents[group] if group else range(end)
 
 
 def _taken_out(source: IO[bytes], size: int) -> IO[bytes]:
@@ -438,8 +440,8 @@ def _check_seal(source: IO[bytes], meta: Meta) -> None:
 
 
 def _check_chunks(archive: Archive) -> frozenset[str]:
-    """Verify the rows, but those of a later feature level, whose form is unknown. Returns sessions
-    that hold keys but are missing. Raises: InvalidError."""
+    """Verify the rows, unless they are of a later feature level, whose format is unknown. Return
+    the sessions that hold keys but are missing. Raises: InvalidError."""
     known = archive.meta.feature_level <= levels.SUPPORTED
     rows: dict[str, int] = {}
     holders: set[str] = set()
@@ -448,30 +450,30 @@ def _check_chunks(archive: Archive) -> frozenset[str]:
         for chunk in map(_chunk, archive.chunks()):
             if known:
                 require_readable(chunk)
-            for table, found in chunk:
-                rows[table] = rows.get(table, 0) + len(found)
+            for table, table_rows in chunk:
+                rows[table] = rows.get(table, 0) + len(table_rows)
                 if table == "kv":
-                    holders.update(filter(None, map(_holder, found)))
+                    holders.update(filter(None, map(_holder, table_rows)))
                 elif table == "sessions":
-                    sessions.update(str(row[0]) for row in found if row)
+                    sessions.update(str(row[0]) for row in table_rows if row)
     except (msgspec.DecodeError, struct.error) as error:
         raise InvalidError(f"state.bin of the snapshot can't be read: {error}") from error
     if rows != archive.meta.rows:
-        raise InvalidError("the snapshot does not hold the rows that it tells of")
+        raise InvalidError("the snapshot's row counts differ from its metadata")
     return frozenset(holders - sessions)
 
 
 def _holder(key: tuple[Any, ...]) -> str:
-    """Return the session in a row of the table `kv`: its last column but one."""
+    """Return the session of a `kv` row, which is its second to last column."""
     return str(key[-2]) if len(key) > 1 else ""
 
 
 def _freed(chunk: bytes, missing: frozenset[str]) -> bytes:
-    """Return the portion with the keys of these missing sessions unlocked."""
+    """Return the chunk with the keys of these missing sessions unlocked."""
     return msgspec.msgpack.encode(
         [
-            (table, [(*row[:-2], "", row[-1]) if table == "kv" and _holder(row) in missing else row for row in found])
-            for table, found in _chunk(chunk)
+            (table, [(*row[:-2], "", row[-1]) if table == "kv" and _holder(row) in missing else row for row in rows])
+            for table, rows in _chunk(chunk)
         ]
     )
 

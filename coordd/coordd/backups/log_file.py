@@ -1,22 +1,23 @@
-"""Stores the log that follows a backup: `NAME.log` beside `NAME.snap` holds the committed entries
-after the backup's state. Together they give the state after each entry (`point_in_time.py`).
+"""Store the log that follows a backup: `NAME.log` next to `NAME.snap` holds the committed entries
+after the backup. Together they give the state after each entry (`point_in_time.py`).
 
-`coordctl backup follow` writes the file. It asks the leader for the entries after its last one, and
-syncs each piece before it asks for the next.
+`coordctl backup follow` writes the file. It requests the entries after its last one from the
+leader, and syncs each batch before it requests the next.
 
-- **A new backup** gets a log of its own. The earlier log is continued until it has reached the
-  index of the new backup, and its entries after that are copied: the servers may have compacted
-  their log while the backup was packed.
-- **A gap** is noticed by the leader: its log was compacted beyond the follower's last entry, or the
-  cluster was founded anew. Then a new backup is made, and its log begins there.
-- **Times** that people give are those of the wall clock, which replicated time may be hours behind
-  (`server/leader/state_time.py`). So each piece tells that *lag*. An entry of an earlier leader has
-  the lag of the piece before. While there is a lag, times are exact to about 0.01 s.
-- **A damaged file** is refused. Each record has a checksum over itself and the record before, and
-  another one for its length. Only the last record may be incomplete, after a crash. It is then
-  fetched again.
+- **A new backup** gets its own log. The previous log continues until it reaches the new backup's
+  index, and its later entries are copied, because the servers may have compacted their log while
+  the backup was written.
+- **A gap** is detected by the leader: its log was compacted beyond the follower's last entry, or
+  the cluster was bootstrapped again. The follower then makes a new backup, and starts its log
+  there.
+- **Times** from users are wall-clock times, and replicated time may be hours behind
+  (`server/leader/state_time.py`). Each batch records that *lag*. An entry of an earlier leader has
+  the lag of the previous batch. While there is a lag, times are accurate to about 0.01 s.
+- **A damaged file** is refused. Each record has a checksum chained to the previous record, and
+  another one for its length. Only the last record may be incomplete, after a crash; it is fetched
+  again.
 
-The file is a sequence of records: first a `Start`, then any number of `_Piece`.
+The file is a sequence of records: a `Start`, then any number of `_Batch`.
 """
 
 import os
@@ -50,7 +51,7 @@ class Start(msgspec.Struct, frozen=True):
     index: Index
     term: Term
     cluster: str
-    """Id of the cluster; "" if no server has told it yet."""
+    """The cluster's id; "" if no server has reported it yet."""
     format: str = _FORMAT
 
 
@@ -60,11 +61,11 @@ class _Piece(msgspec.Struct, frozen=True, array_like=True):
 
 
 class LoggedEntry(NamedTuple):
-    index: Index  # type: ignore[assignment]  # hides tuple.index, which nobody asks of this
+    index: Index  # type: ignore[assignment]  # hides tuple.index, which is not used here
     term: Term
     entry: bytes
     time: int
-    """Nanoseconds since 1970 by the leader's clock; 0 for an entry that is no command."""
+    """Nanoseconds since 1970 by the leader's clock; 0 unless the entry is a command."""
 
 
 _start = msgspec.msgpack.Decoder(Start).decode
@@ -72,7 +73,7 @@ _piece = msgspec.msgpack.Decoder(_Piece).decode
 
 
 def log_of(backup: Path, group: str = "") -> Path:
-    """Return the file with the log of the first cluster in a backup, or with that of a group."""
+    """Return the path of the root cluster's log for a backup, or of a group's log."""
     return backup.with_name(f"{backup.stem}@{group}.log") if group else backup.with_suffix(".log")
 
 
@@ -104,13 +105,13 @@ class BackupLog:
         self._chain, end = b"", 0
         for number, (record, chain) in enumerate(_records(self._file, self.path)):
             if number:
-                found = _piece(record).entries
-                self.index, self.term = self.index + len(found), found[-1][0]
+                entries = _piece(record).entries
+                self.index, self.term = self.index + len(entries), entries[-1][0]
             else:
-                begun = _started(record, self.path)
-                if (begun.index, begun.term) != (start.index, start.term):
+                stored = _started(record, self.path)
+                if (stored.index, stored.term) != (start.index, start.term):
                     raise InvalidError(f"{self.path} does not belong to the backup beside it")
-                self.cluster = begun.cluster
+                self.cluster = stored.cluster
             self._chain, end = chain, self._file.tell()
         self._file.seek(end)
         self._file.truncate()
@@ -126,15 +127,15 @@ class BackupLog:
     def hand_over(self, path: Path, start: Start) -> "BackupLog":
         """Begin the log of a newer backup with the entries that this log has after it, and close
         this log. Raises: InvalidError, OSError."""
-        aside = path.with_name(f".{path.name}")
-        aside.unlink(missing_ok=True)
-        newer = BackupLog(aside, start)
+        temporary = path.with_name(f".{path.name}")
+        temporary.unlink(missing_ok=True)
+        newer = BackupLog(temporary, start)
         try:
             self._file.seek(0)
-            for first, piece in _pieces(self._file, self.path):
-                if behind := piece.entries[max(0, start.index + 1 - first) :]:
-                    newer.append(behind, piece.lag)
-            os.replace(aside, path)
+            for first, batch in _pieces(self._file, self.path):
+                if later := batch.entries[max(0, start.index + 1 - first) :]:
+                    newer.append(later, batch.lag)
+            os.replace(temporary, path)
         except BaseException:
             newer.close()
             raise
@@ -157,29 +158,29 @@ def read_entries(path: Path) -> Iterator[LoggedEntry]:
     """Yield all entries of a file in order. Raises: InvalidError where it is damaged; OSError."""
     with path.open("rb") as file:
         lag_before = None
-        for first, piece in _pieces(file, path):
-            last_term = piece.entries[-1][0]
-            for index, (term, entry) in enumerate(piece.entries, first):
-                lag = piece.lag if term == last_term or lag_before is None else lag_before
+        for first, batch in _pieces(file, path):
+            last_term = batch.entries[-1][0]
+            for index, (term, entry) in enumerate(batch.entries, first):
+                lag = batch.lag if term == last_term or lag_before is None else lag_before
                 time = decode_command(entry)[0].state_time + lag if entry[0] == COMMAND else 0
                 yield LoggedEntry(index, term, entry, time)
-            lag_before = piece.lag
+            lag_before = batch.lag
 
 
 def _pieces(file: IO[bytes], path: Path) -> Iterator[tuple[Index, _Piece]]:
-    """Yield each piece with the index of its first entry."""
+    """Yield each batch with the index of its first entry."""
     index = 0
     for number, (record, _) in enumerate(_records(file, path)):
         if number:
-            piece = _piece(record)
-            yield index + 1, piece
-            index += len(piece.entries)
+            batch = _piece(record)
+            yield index + 1, batch
+            index += len(batch.entries)
         else:
             index = _started(record, path).index
 
 
 def _records(file: IO[bytes], path: Path) -> Iterator[tuple[bytes, bytes]]:
-    """Yield each record with the checksum up to it. The file is then positioned behind the record."""
+    """Yield each record with its chained checksum, leaving the file positioned after the record."""
     chain = b""
     while len(head := file.read(_HEAD.size)) == _HEAD.size:
         length, check, expected = _HEAD.unpack(head)
@@ -202,7 +203,7 @@ def _started(record: bytes, path: Path) -> Start:
     try:
         start = _start(record)
     except msgspec.DecodeError as error:
-        raise InvalidError(f"{path} is no log of a backup") from error
+        raise InvalidError(f"{path} is not a backup log") from error
     if start.format != _FORMAT:
         raise InvalidError(f"{path} was written by a later version of coordd")
     return start

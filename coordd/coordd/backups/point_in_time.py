@@ -1,8 +1,7 @@
-"""Restores the state at an earlier moment: loads a backup, and applies the entries after it up to
-an index or a time.
+"""Point-in-time restore: load a backup, and replay the log up to an index or a time.
 
-This happens in a temporary folder, by the same code as on a server. The result is restored like any
-other archive, through the log of the cluster.
+The replay runs in a temporary directory, with the same state machine as on a server. The result is
+restored like any other archive, through the cluster's log.
 """
 
 from collections.abc import Iterator
@@ -28,7 +27,7 @@ from coordd.types import Index, Term
 
 _SECOND = 1_000_000_000
 _SLEW = 50
-"""The lag may change by one part in this many of the time that passes, twice what it does."""
+"""The lag may change by 1/_SLEW of the elapsed time, which is twice the real slew rate."""
 
 
 @dataclass
@@ -48,8 +47,7 @@ class _Stretch:
 
 @dataclass(frozen=True)
 class ClockJump:
-    """A jump of a clock. It is unknown what had been written between `begin` and `end`, in
-    nanoseconds since 1970."""
+    """A clock jump. Writes can't be dated between `begin` and `end`, in nanoseconds since 1970."""
 
     behind: Index
     """Index of the last entry before the jump."""
@@ -58,27 +56,28 @@ class ClockJump:
 
 
 class ClockSteps:
-    """The jumps of leaders' clocks in one log. Call `note` for each entry in order, and then ask.
+    """Detects jumps of leaders' clocks in one log. Call `note` for each entry in order, and then
+    query.
 
-    Replicated time runs evenly, whatever a clock does (`server/leader/state_time.py`). The *lag* is
-    how far the leader's clock is ahead of it. It changes by a hundredth of the time that passes,
-    and jumps only if another server becomes leader, a clock is set, or the host was suspended.
+    Replicated time advances steadily, whatever a clock does (`server/leader/state_time.py`). The
+    *lag* is how far the leader's clock is ahead of it. The lag changes by at most 1 % of the
+    elapsed time, and jumps only if the leader changes, a clock is set, or the host was suspended.
 
-    If the lag later jumps back, the clock was wrong in between, and entries from that time are
-    dated with the lag before it. After any other jump nobody knows which clock was right, nor what
-    had been written at a time within the jump.
+    If the lag later jumps back, the clock was wrong in between, and entries from that period are
+    dated with the earlier lag. After any other jump it is unknown which clock was right, so times
+    within the jump are ambiguous.
     """
 
     def __init__(self) -> None:
         self._stretches: list[_Stretch] = []
         self._wrong: list[tuple[Index, Index, int]] = []
-        """First and last entry that a wrong clock has dated, and how far it was ahead."""
+        """First and last entry that a wrong clock dated, and how far that clock was ahead."""
         self._steps: list[tuple[int, ClockJump]] = []
-        """Each jump with the number of stretches before it."""
+        """Each jump, with the number of segments before it."""
         self._last: Index = 0
 
     def note(self, index: Index, term: Term, state_time: int, time: int) -> None:
-        """Add an entry. `time` is that of the leader's clock."""
+        """Add an entry. `time` is by the leader's clock."""
         lag = time - state_time
         known = self._stretches
         back = next((n for n in reversed(range(len(known))) if known[n].goes_on(state_time, lag)), None)
@@ -102,10 +101,10 @@ class ClockSteps:
         self._steps.append((len(self._stretches), step))
 
     def _take_back(self, to: int) -> None:
-        """Note that all stretches after this one were dated by a wrong clock."""
+        """Record that a wrong clock dated all segments after this one."""
         right, wrong = self._stretches[to], self._stretches[to + 1 :]
-        ends = [*(one.first - 1 for one in wrong[1:]), self._last]
-        self._wrong += [(one.first, end, one.lag - right.lag) for one, end in zip(wrong, ends, strict=True)]
+        ends = [*(segment.first - 1 for segment in wrong[1:]), self._last]
+        self._wrong += [(segment.first, end, segment.lag - right.lag) for segment, end in zip(wrong, ends, strict=True)]
         del self._stretches[to + 1 :]
         self._steps = [(before, step) for before, step in self._steps if before <= to]
 
@@ -125,7 +124,7 @@ class Moment(NamedTuple):
     """The moment after the entry with this index. If `index` is 0, it is the moment after the last
     entry up to `time`, in nanoseconds since 1970."""
 
-    index: Index = 0  # type: ignore[assignment]  # hides tuple.index, which nobody asks of this
+    index: Index = 0  # type: ignore[assignment]  # hides tuple.index, which is not used here
     time: int = 0
 
     def reached_by(self, meta: Meta) -> bool:
@@ -139,8 +138,8 @@ class Moment(NamedTuple):
 
 
 def newest_before(moment: Moment, backups: list[Path]) -> Path:
-    """Return the newest of these backups, the oldest first, from which the moment can be reached.
-    Raises: NotFoundError, InvalidError, OSError."""
+    """Return the newest backup from which the moment can be reached. `backups` are sorted oldest
+    first. Raises: NotFoundError, InvalidError, OSError."""
     later = None
     for backup in reversed(backups):
         meta = _meta(backup)
@@ -181,14 +180,14 @@ def state_at(moment: Moment, backup: Path, archive: Archive, directory: Path, sp
             f"{backup} is of feature level {meta.feature_level}, this version knows {levels.SUPPORTED}: use a later one"
         )
     if not meta.others:
-        raise InvalidError(f"{backup} was not made for this: only those of `backup save --keep` can be rolled forward")
+        raise InvalidError(f"{backup} can't be rolled forward: only backups of `backup save --keep` can")
     path = directory / "state.db"
     with closing(load(path, archive.chunks(others=True))) as machine:
         log = log_of(backup)
         steps = ClockSteps() if moment.index else _clock_steps(moment, meta, machine.state_time, log)
         entries = _until(moment, meta, log, steps)
-        while some := list(islice(entries, _ENTRIES_AT_ONCE)):
-            machine.apply(some[0].index, [(one.term, one.entry) for one in some])
+        while batch := list(islice(entries, _ENTRIES_AT_ONCE)):
+            machine.apply(batch[0].index, [(entry.term, entry.entry) for entry in batch])
         writer = ArchiveWriter(spool)
         writer.groups = _groups(machine)
     with closing(Export(path, meta.cluster, whole=True)) as export:
@@ -198,9 +197,9 @@ def state_at(moment: Moment, backup: Path, archive: Archive, directory: Path, sp
 
 
 def _groups(machine: Machine) -> tuple[GroupArchive, ...]:
-    """Return the groups of a state, with the keys that live there."""
-    found = machine.query(ListGroups(), ALLOW_ALL).value
-    return groups_with_keys(found) if isinstance(found, Groups) else ()
+    """Return the state's Raft groups, with their prefixes."""
+    groups = machine.query(ListGroups(), ALLOW_ALL).value
+    return groups_with_keys(groups) if isinstance(groups, Groups) else ()
 
 
 def time_of(moment: Moment, backup: Path) -> int:
@@ -225,8 +224,8 @@ def _clock_steps(moment: Moment, meta: Meta, state_time: int, log: Path) -> Cloc
     if step := steps.across(moment.time):
         begin, end = (datetime.fromtimestamp(time // 10**9, UTC).isoformat() for time in (step.begin, step.end))
         raise InvalidError(
-            f"the leader's clock jumped behind index {step.behind}: what had been written at a time from {begin} to {end}"
-            " is not known; name an index in place of the time"
+            f"the leader's clock jumped after index {step.behind}, so times from {begin} to {end}"
+            " are ambiguous; give an index instead of a time"
         )
     return steps
 
@@ -244,5 +243,5 @@ def _until(moment: Moment, meta: Meta, log: Path, steps: ClockSteps) -> Iterator
         if last == moment.index:
             return
     raise NotFoundError(
-        f"the log beside {log.with_suffix('.snap')} ends at index {last}: name this one to have the state there"
+        f"the log of {log.with_suffix('.snap')} ends at index {last}: give that index to restore the latest state"
     )

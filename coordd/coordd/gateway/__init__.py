@@ -1,5 +1,5 @@
-"""The gateway: a child process of each server that asks other datacenters.
+"""The gateway: a child process of each server that forwards requests to remote datacenters.
 
-It runs only while a datacenter is joined. What is slow, large or broken on the other side stays in
-this process, and the server's loop only passes bounded messages on.
+It runs only while a datacenter is joined. Slow, large or malformed remote responses affect only
+this process; the server's loop just relays bounded messages.
 """

@@ -1,10 +1,10 @@
-"""Tells joined datacenters where the servers here are, if they don't reach them any more.
+"""Announce the local servers' addresses to joined datacenters that can no longer reach them.
 
-All servers of a site may restart with other addresses at once, as containers do after a power cut.
-Then nobody there finds them, but they still reach that datacenter, and tell it:
+All servers of a site may restart with new addresses at once, as containers do after a power
+failure. The remote side then can't find them, but they can still reach it:
 
-    there:  DatacentersRequest()                    ->  there is no path to dc1, this cluster
-    there:  RenewDatacenter("dc1", …, addresses)    with the token that proves who says so
+    remote:  DatacentersRequest()                    ->  no path to dc1, which is this cluster
+    remote:  RenewDatacenter("dc1", …, addresses)    with the token that proves the sender
 """
 
 import asyncio
@@ -24,7 +24,7 @@ from coordd.messages.datacenter import Datacenters, DatacentersRequest, RenewDat
 _LOOK_SECONDS = 5.0
 _BUDGET_SECONDS = 5.0
 _AGAIN_SECONDS = 60.0
-"""The other side keeps what it was told, so the same is seldom told again."""
+"""The remote side stores an announcement, so an identical one is rarely repeated."""
 
 
 class AddressTeller:
@@ -32,23 +32,27 @@ class AddressTeller:
         self._here = here
         self._lines = lines
         self._told: dict[str, tuple[RenewDatacenter, float]] = {}
-        """What each datacenter was told last, and until when that will do."""
+        """The last announcement to each datacenter, and when it may be repeated."""
 
     async def run(self) -> None:
         while True:
             await asyncio.sleep(_LOOK_SECONDS)
             if self._here.leads:
-                await asyncio.gather(*(self._look_after(line) for line in list(self._lines.values()) if line.up))
+                await asyncio.gather(*(self._look_after(link) for link in list(self._lines.values()) if link.up))
 
     async def _look_after(self, line: WanLink) -> None:
-        with suppress(CoorddError):  # the next look tries again; datacenters of an earlier version refuse
+        with suppress(CoorddError):  # the next check retries; older datacenters refuse
             token, now = line.joined.token, time.monotonic()
             reply = await line.ask(DatacentersRequest(), token, _BUDGET_SECONDS)
             joined = request_types.expect(reply, Datacenters).joined
-            own = await self._here.servers()
-            for one in joined:
-                said = RenewDatacenter(one.name, own.cluster_id, own.from_afar())
-                before, until = self._told.get(line.joined.name, (None, 0.0))
-                if one.cluster_id == own.cluster_id and not one.up and (said != before or now >= until):
-                    self._told[line.joined.name] = said, now + _AGAIN_SECONDS
-                    await line.ask(Write(msgspec.Raw(encode(said))), token, _BUDGET_SECONDS)
+            servers = await self._here.servers()
+            for datacenter in joined:
+                announcement = RenewDatacenter(datacenter.name, servers.cluster_id, servers.from_afar())
+                previous, until = self._told.get(line.joined.name, (None, 0.0))
+                if (
+                    datacenter.cluster_id == servers.cluster_id
+                    and not datacenter.up
+                    and (announcement != previous or now >= until)
+                ):
+                    self._told[line.joined.name] = announcement, now + _AGAIN_SECONDS
+                    await line.ask(Write(msgspec.Raw(encode(announcement))), token, _BUDGET_SECONDS)

@@ -1,4 +1,4 @@
-"""Failover reads a service with this cluster's own token, and so must apply the caller's rules here."""
+"""Apply the caller's ACL rules to failover reads, which are sent with this cluster's own token."""
 
 from functools import lru_cache
 
@@ -16,7 +16,7 @@ _authorizer_of = lru_cache(64)(authorizer_of)
 
 def request(asked: Ask, body: Body) -> tuple[Read, Authorizer | None]:
     """Return the read to forward, and the authorizer for `filtered`, or None if it hides nothing.
-    Raises: InvalidError if the request is for anything but the instances of `asked.service`."""
+    Raises: InvalidError unless the request is for the instances of `forwarded.service`."""
     query = body.query if isinstance(body, Read) else None
     if not (isinstance(body, Read) and isinstance(query, ServiceHealth)) or (
         query.service != asked.service or query.address or query.prepared
@@ -37,5 +37,5 @@ def filtered(reply: ReplyBody, authorizer: Authorizer | None) -> ReplyBody:
         return reply
     value: object = reply.value
     health = value if isinstance(value, Health) else _health.decode(msgspec.msgpack.encode(value))
-    entries = tuple(one for one in health.entries if authorizer.sees(one.node.node, one.service.service.name))
+    entries = tuple(entry for entry in health.entries if authorizer.sees(entry.node.node, entry.service.service.name))
     return msgspec.structs.replace(reply, value=Health(entries), filtered=True)

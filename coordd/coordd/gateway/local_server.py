@@ -1,4 +1,4 @@
-"""The gateway's own server, as it sees it."""
+"""The gateway's client for its parent server, over the pipe between them."""
 
 import asyncio
 
@@ -17,21 +17,21 @@ _encoder = msgspec.msgpack.Encoder()
 
 
 class OwnServer:
-    """Requests without a token, which the server takes as its own."""
+    """Sends requests without a token, which the server runs with its own authority."""
 
     def __init__(self, pipe: Pipe) -> None:
         self._pipe = pipe
         self._numbers = 0
         self._waiting: dict[int, asyncio.Future[ReplyBody]] = {}
         self.leads = False
-        """Whether the server leads its cluster. Only then are commands taken."""
+        """Whether the server is the leader. It accepts commands only then."""
 
     async def read(self, query: Query) -> ReadResult:
-        """Read the state of this server as it is. It may lag behind the leader's."""
+        """Read the server's applied state, which may lag behind the leader's."""
         return request_types.expect(await self._ask(Read(query, "stale")), ReadResult)
 
     async def write(self, command: Command) -> Done | LockGrant:
-        """Have a command proposed that stands in `server.gateway.PROPOSED`. Raises: RequestError."""
+        """Propose a command that is listed in `server.gateway.PROPOSED`. Raises: RequestError."""
         return request_types.written(await self._ask(Write(msgspec.Raw(encode(command)))))
 
     async def servers(self) -> Servers:
@@ -44,17 +44,17 @@ class OwnServer:
 
     async def _ask(self, body: Body) -> ReplyBody:
         self._numbers += 1
-        number = self._numbers
-        reply = self._waiting[number] = asyncio.get_running_loop().create_future()
+        request_id = self._numbers
+        reply = self._waiting[request_id] = asyncio.get_running_loop().create_future()
         try:
-            if not self._pipe.send(gateway.encode_gateway(gateway.Own(number, msgspec.Raw(_encoder.encode(body))))):
+            if not self._pipe.send(gateway.encode_gateway(gateway.Own(request_id, msgspec.Raw(_encoder.encode(body))))):
                 raise NoLeaderError("the server takes nothing now")
             async with asyncio.timeout(_ANSWER_SECONDS):
                 answer: ReplyBody = await reply
         except TimeoutError:
             raise OutcomeUnknownError("the server has not answered in time") from None
         finally:
-            self._waiting.pop(number, None)
+            self._waiting.pop(request_id, None)
         if isinstance(answer, Error):
             raise request_error(answer.code, answer.text, answer.hint)
         return answer

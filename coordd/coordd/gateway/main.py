@@ -1,11 +1,11 @@
-"""Run the gateway of one server: `python -m coordd.gateway.main DESCRIPTOR ANSWERS`.
+"""Run the gateway of one server: `python -m coordd.gateway.main DESCRIPTOR CACHE_FILE`.
 
-The descriptor is one end of a pipe to the server, and the process ends when the server has closed
-the other end, or has ended itself. ANSWERS is the file of `stale_cache.py`.
+DESCRIPTOR is one end of a pipe to the server. The process exits when the server closes the other
+end or dies. CACHE_FILE belongs to `stale_cache.py`.
 
-Anybody may ask a server here; the other datacenter judges the token. The server limits the number
-of requests (`server/gateway.py`), and they are decoded here, never on its loop. An odd answer fails
-its own request alone. A write whose answer is lost ends with `outcome-unknown`.
+Any client may send a request; the remote datacenter authorizes its token. The server limits the
+number of requests (`server/gateway.py`), and they are decoded here, never on its loop. A malformed
+response fails only its own request. A write whose response is lost fails with `outcome-unknown`.
 """
 
 import asyncio
@@ -47,30 +47,31 @@ class Gateway:
         self.here = OwnServer(pipe)
         self._lines: dict[str, WanLink] = {}
         self._odd: dict[str, gateway.Line] = {}
-        """Datacenters to which there can be no line, because of what is known of them."""
+        """Datacenters that have no link, because their address or key is invalid."""
         self._tasks: dict[int, asyncio.Task[None]] = {}
         self._ended = asyncio.Event()
         self._loop = asyncio.get_running_loop()
         self._loop.add_reader(pipe.poll_target, self._take_in)
 
     def there(self, datacenter: str) -> AsyncClient | None:
-        """Return the client of a datacenter that can be reached now, with this cluster's token."""
-        line = self._lines.get(datacenter)
-        return line.client if line is not None and line.up else None
+        """Return the client of a datacenter, with this cluster's token, or None if it is
+        unreachable."""
+        link = self._lines.get(datacenter)
+        return link.client if link is not None and link.up else None
 
     async def run(self) -> None:
-        beside = [
+        background = [
             self._loop.create_task(work)
             for work in (Mirror(self.here, self._lines).run(), AddressTeller(self.here, self._lines).run())
         ]
         try:
             await self._serve()
         finally:
-            for task in beside:
+            for task in background:
                 task.cancel()
 
     async def _serve(self) -> None:
-        known: list[bool] = []
+        reported: list[bool] = []
         saved_at = time.monotonic()
         while not self._ended.is_set():
             self._tell()
@@ -82,10 +83,10 @@ class Gateway:
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(_TELL_SECONDS / 10):
                         await self._ended.wait()
-                up = [line.up for line in self._lines.values()]
-                if up != known:
-                    known = up
-                    break  # the server must know at once that a line is cut or up
+                up = [link.up for link in self._lines.values()]
+                if up != reported:
+                    reported = up
+                    break  # the server must learn at once that a link is down or up
         self._answers.save()
 
     def _take_in(self) -> None:
@@ -107,20 +108,20 @@ class Gateway:
             self._ended.set()
 
     def _configure(self, joined: tuple[gateway.Joined, ...]) -> None:
-        wanted = {one.name: one for one in joined}
-        for name, line in list(self._lines.items()):
+        wanted = {datacenter.name: datacenter for datacenter in joined}
+        for name, link in list(self._lines.items()):
             new = wanted.get(name)
-            if new is not None and _goes_on(line, new):
-                line.joined = new
+            if new is not None and _goes_on(link, new):
+                link.joined = new
             else:
-                self._answers.leave(line)
+                self._answers.leave(link)
                 self._lines.pop(name).close()
         self._odd = {}
-        for name, one in wanted.items():
+        for name, datacenter in wanted.items():
             if name not in self._lines:
                 try:
-                    self._lines[name] = WanLink(one)
-                except CoorddError as error:  # an address or key that can't be one: the other lines go on
+                    self._lines[name] = WanLink(datacenter)
+                except CoorddError as error:  # an invalid address or key must not stop the other links
                     self._odd[name] = gateway.Line(name, False, 0, -1, str(error), ())
 
     async def _answer(self, asked: gateway.Ask) -> None:
@@ -133,16 +134,16 @@ class Gateway:
         self._send(message)
 
     async def _reply(self, asked: gateway.Ask) -> ReplyBody:
-        line = self._lines.get(asked.datacenter)
-        if line is None:
+        link = self._lines.get(asked.datacenter)
+        if link is None:
             raise NoPathError(NO_PATH)
         body: Body | None = asked_remote(Elsewhere(asked.datacenter, asked.body))
         if body is None:
             raise InvalidError("this request can't be read, or asks one datacenter to ask another")
         if not asked.service:
-            return await self._forward(line, body, asked.token, asked)
+            return await self._forward(link, body, asked.token, asked)
         read, authorizer = failover.request(asked, body)
-        return failover.filtered(await self._forward(line, read, line.joined.token, asked), authorizer)
+        return failover.filtered(await self._forward(link, read, link.joined.token, asked), authorizer)
 
     async def _forward(self, line: WanLink, body: Body, token: str, asked: gateway.Ask) -> ReplyBody:
         budget = asked.budget_ms / 1000
@@ -151,7 +152,7 @@ class Gateway:
         return await line.ask(body, token, budget)
 
     def _tell(self) -> None:
-        self._send(gateway.Told((*(line.state for line in self._lines.values()), *self._odd.values())))
+        self._send(gateway.Told((*(link.state for link in self._lines.values()), *self._odd.values())))
 
     def _send(self, message: gateway.FromGateway) -> None:
         self._pipe.send(gateway.encode_gateway(message))
@@ -165,9 +166,12 @@ class Gateway:
 
 
 def _goes_on(line: WanLink, new: gateway.Joined) -> bool:
-    """Return whether the line can stay. While it is up, its client follows the servers by itself."""
-    old, found = line.joined, line.cluster_id
-    return (found, old.token) == (new.cluster_id or found, new.token) and (line.up or old.servers == new.servers)
+    """Return whether the link can stay open. While it is up, its client tracks the servers
+    automatically."""
+    old, cluster_id = line.joined, line.cluster_id
+    return (cluster_id, old.token) == (new.cluster_id or cluster_id, new.token) and (
+        line.up or old.servers == new.servers
+    )
 
 
 def _error(error: Exception) -> Error:
@@ -185,7 +189,7 @@ async def serve(end: socket.socket, answers: Path) -> None:
 
 def main() -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    # The server on this host comes first, for the processor and where memory runs out.
+    # The server has priority for CPU and memory.
     os.nice(5)
     with contextlib.suppress(OSError):
         Path("/proc/self/oom_score_adj").write_text("500", encoding="ascii")
@@ -195,7 +199,7 @@ def main() -> None:
 
 
 def _end_with_server(end: int) -> None:
-    """End this process some seconds after the server, even if the event loop hangs."""
+    """Exit a few seconds after the server, even if the event loop hangs."""
     await_end(end)
     time.sleep(_GRACE_SECONDS)
     os._exit(1)

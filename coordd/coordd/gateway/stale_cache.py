@@ -1,14 +1,14 @@
-"""The last answers of other datacenters, so that failover works while a line is cut.
+"""A cache of remote results, so that failover works during a WAN partition.
 
-For each query and token there is one subscription, however many callers ask for its result with the
-consistency `stale`. An answer tells for how long changes may be missing.
+Each query and token has one subscription, shared by all `stale` reads of it. A result reports how
+stale it may be.
 
-The answers are also on disk, in one bounded file, and serve after a restart until the other side has
-answered again. The file has only hashes of tokens. While the line is up, a token is shown nothing
-that the other side has not shown it since the start.
+The cache is also saved in one bounded file, which serves after a restart until the remote side has
+responded again. The file holds only hashes of tokens. While the link is up, a token sees only
+results that the remote side has sent for it since the start.
 
-All answers share limited room. Whoever asks for much only pushes out what was kept for the same
-token, and answers without content push out no others.
+All results share one byte quota. A token that exceeds its share evicts only its own entries, and
+empty results evict no others.
 """
 
 import asyncio
@@ -40,9 +40,9 @@ _OVERHEAD_BYTES = 8 * 1024
 _OF_TOKEN = Share(1 / 4, "with this token", binds_trusted=True)
 _OF_EMPTY = Share(1 / 16, "without content", binds_trusted=True)
 _UNUSED_SECONDS = 600.0
-"""How long an answer is kept after its last use. While the line is cut, it is kept on."""
+"""How long an unused result is kept. It does not expire during a partition."""
 _KEPT_SECONDS = 7 * 24 * 3600.0
-"""How long an answer stays in the file without news."""
+"""How long a result stays in the file without an update."""
 _encoder = msgspec.msgpack.Encoder()
 _health = msgspec.msgpack.Decoder(Health)
 
@@ -53,7 +53,7 @@ class Saved(msgspec.Struct, frozen=True, array_like=True):
     index: Index
     filtered: bool
     known_at: float
-    """Unix seconds at which it was still up to date."""
+    """Unix time at which the result was last known to be current."""
 
 
 _saved = msgspec.msgpack.Decoder(list[Saved])
@@ -73,13 +73,14 @@ class _Kept:
         """Bytes that the subscription and its query take."""
         self.readers = 0
         self.room: tuple[Caller, int] = (), 0
-        """For whom the size of the result is counted. Without room, it ends with its readers."""
+        """The quota that the result holds. An entry without any is dropped when its last reader
+        leaves."""
         self.result: _Result | None = None
         self.known_at = 0.0
-        """Unix seconds, for a result from an earlier run; 0 once the other side has answered."""
+        """Unix time of a result loaded from the file; 0 once the remote side has responded."""
         self.error: CoorddError | None = None
         self.changed = asyncio.Event()
-        """Set when the result or the error changes. Another event takes its place then."""
+        """Set when the result or the error changes, and then replaced by a new event."""
         self.used_at = time.monotonic()
         self.line: WanLink | None = None
         self.task: asyncio.Task[None] | None = None
@@ -93,25 +94,25 @@ class StaleCache:
     def __init__(self, path: Path | None) -> None:
         self._path = path
         self._kept: OrderedDict[bytes, _Kept] = OrderedDict()
-        """The one that was used last stands at the end."""
-        self._old = {one.key: one for one in _load(path)} if path is not None else {}
+        """In LRU order: the most recently used entry is last."""
+        self._old = {saved.key: saved for saved in _load(path)} if path is not None else {}
         self._is_dirty = False
         self._places = Places(MAX_BYTES, "bytes")
 
     async def read(
         self, line: WanLink, read: Read, token: str, budget: float, choice: PreparedQuery | None = None
     ) -> ReadResult:
-        """Answer a `stale` read. With an index, wait for a later change of the result. With
-        `choice`, return only the instances that this prepared query chooses. Raises: NoPathError if
-        nothing is kept and there is no path; the error of the other side."""
-        kept = self._find(line, read.query, token)
-        kept.readers += 1
+        """Serve a `stale` read. With an index, block until the result changes. With `choice`,
+        return only the instances that this prepared query selects. Raises: NoPathError if nothing
+        is cached and there is no path; the remote side's error."""
+        entry = self._find(line, read.query, token)
+        entry.readers += 1
         try:
-            return _shown(kept, await self._read(kept, line, read, budget), line, choice)
+            return _shown(entry, await self._read(entry, line, read, budget), line, choice)
         finally:
-            kept.readers -= 1
-            if not (kept.readers or kept.room[1]):
-                self._end(kept)
+            entry.readers -= 1
+            if not (entry.readers or entry.room[1]):
+                self._end(entry)
 
     async def _read(self, kept: _Kept, line: WanLink, read: Read, budget: float) -> _Result:
         wait = read.wait_ms / 1000 if read.index else 0.0
@@ -123,7 +124,7 @@ class StaleCache:
             if kept.result is None or kept.known_at:
                 await line.settled(budget)
                 if line.up:
-                    with contextlib.suppress(NoPathError):  # the line was cut meanwhile
+                    with contextlib.suppress(NoPathError):  # the link went down meanwhile
                         await line.unless_cut(asyncio.ensure_future(changed.wait()), has_effect=False)
                     continue
                 if kept.result is None:
@@ -137,54 +138,55 @@ class StaleCache:
 
     def tick(self) -> None:
         now = time.monotonic()
-        for kept in list(self._kept.values()):
-            if now - kept.used_at < _UNUSED_SECONDS:
+        for entry in list(self._kept.values()):
+            if now - entry.used_at < _UNUSED_SECONDS:
                 break
-            if kept.line is not None and kept.line.up:
-                self._end(kept)
+            if entry.line is not None and entry.line.up:
+                self._end(entry)
 
     def save(self) -> None:
-        """Write the file, if something has changed."""
+        """Write the file if the cache has changed."""
         if self._path is None or not self._is_dirty:
             return
         self._is_dirty = False
         oldest = time.time() - _KEPT_SECONDS
-        saved, room = list[Saved](), MAX_BYTES
-        for one in (*filter(None, map(_as_saved, reversed(self._kept.values()))), *reversed(self._old.values())):
-            room -= _OVERHEAD_BYTES + len(one.value)
-            if one.known_at > oldest and room >= 0:
-                saved.append(one)
-        aside = self._path.with_suffix(".new")
-        with contextlib.suppress(OSError):  # without room on the disk, the answers are only in memory
-            with os.fdopen(os.open(aside, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
+        saved, remaining = list[Saved](), MAX_BYTES
+        for record in (*filter(None, map(_as_saved, reversed(self._kept.values()))), *reversed(self._old.values())):
+            remaining -= _OVERHEAD_BYTES + len(record.value)
+            if record.known_at > oldest and remaining >= 0:
+                saved.append(record)
+        temporary = self._path.with_suffix(".new")
+        with contextlib.suppress(OSError):  # on a full disk the cache stays in memory only
+            with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
                 file.write(_encoder.encode(saved[::-1]))
-            aside.replace(self._path)
+            temporary.replace(self._path)
 
     def leave(self, line: WanLink) -> None:
-        """Follow nothing over this line any more. The next line there gets what was known."""
-        for kept in [kept for kept in self._kept.values() if kept.line is line]:
-            if (saved := _as_saved(kept)) is not None and kept.error is None:
-                self._old[kept.key] = saved
-            self._end(kept)
+        """Cancel the subscriptions on this link. The next link to that datacenter reuses their
+        results."""
+        for entry in [entry for entry in self._kept.values() if entry.line is line]:
+            if (saved := _as_saved(entry)) is not None and entry.error is None:
+                self._old[entry.key] = saved
+            self._end(entry)
 
     def _find(self, line: WanLink, query: Query, token: str) -> _Kept:
         key = _key(line, query, token)
-        kept = self._kept.get(key)
-        if kept is None:
-            kept = self._kept[key] = _Kept(key, token, query)
+        entry = self._kept.get(key)
+        if entry is None:
+            entry = self._kept[key] = _Kept(key, token, query)
             if (old := self._old.pop(key, None)) is not None:
-                kept.known_at = old.known_at
-                self._keep(kept, _Result(old.value, old.index, old.filtered), is_empty=False)
-            kept.line = line
-            kept.task = asyncio.get_running_loop().create_task(self._follow(kept, line, query, token))
-        kept.used_at = time.monotonic()
+                entry.known_at = old.known_at
+                self._keep(entry, _Result(old.value, old.index, old.filtered), is_empty=False)
+            entry.line = line
+            entry.task = asyncio.get_running_loop().create_task(self._follow(entry, line, query, token))
+        entry.used_at = time.monotonic()
         self._kept.move_to_end(key)
-        return kept
+        return entry
 
     def _keep(self, kept: _Kept, result: _Result, *, is_empty: bool) -> None:
-        """Make room for the new result of a query. Others end that were not used for longest: if the
-        token has its share already, its own ones. Small answers with readers stay: the number of
-        waiting requests is limited too."""
+        """Store a new result, and evict the least recently used entries to make it fit: the token's
+        own, if it has reached its share. Small results with readers stay, since waiting requests
+        have their own limit."""
         self._places.leave(*kept.room)
         token, empty = (_OF_TOKEN, kept.token), (_OF_EMPTY, "")
         caller, size = (empty, token) if is_empty else (token,), kept.overhead + len(result.value)
@@ -196,8 +198,8 @@ class StaleCache:
                 break
             except BusyError as error:
                 over = error.party if isinstance(error, OverShareError) else None
-                others = [one for one in self._kept.values() if one.room[1] and over in (None, *one.room[0])]
-                unused = [one for one in others if not one.readers]
+                others = [other for other in self._kept.values() if other.room[1] and over in (None, *other.room[0])]
+                unused = [other for other in others if not other.readers]
                 if not others or (not unused and len(result.value) < _OVERHEAD_BYTES):
                     return
                 self._end((unused or others)[0])
@@ -249,12 +251,12 @@ def _result(view: View) -> _Result:
 
 
 def _key(line: WanLink, query: Query, token: str) -> bytes:
-    asked = _encoder.encode([line.joined.name, line.joined.cluster_id, query, token])
-    return hashlib.sha256(asked).digest()
+    encoded = _encoder.encode([line.joined.name, line.joined.cluster_id, query, token])
+    return hashlib.sha256(encoded).digest()
 
 
 def _load(path: Path) -> Iterable[Saved]:
-    """Read the file. One that is missing or damaged counts as empty."""
+    """Read the cache file. A missing or damaged file counts as empty."""
     try:
         content = path.read_bytes()
         return _saved.decode(content) if len(content) <= 2 * MAX_BYTES else []

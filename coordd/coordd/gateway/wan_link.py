@@ -1,7 +1,7 @@
-"""The line to one datacenter: a client of its servers that knows whether they can be reached.
+"""The WAN link to one datacenter: a client of its servers, with a failure detector.
 
-Requests end at once while there is no path. The line counts as cut when all connections are lost,
-or when no server answers a small question within three seconds.
+Requests fail at once while there is no path. The link counts as down when all connections are lost,
+or when no server answers a probe within three seconds.
 """
 
 import asyncio
@@ -33,18 +33,18 @@ from coordd.messages.datacenter import ServerElsewhere
 T = TypeVar("T")
 
 NO_PATH = "No path to datacenter"
-"""Consul's words, which its clients know."""
+"""Consul's error text, which its clients match."""
 _STEP_SECONDS, _LOOK_SECONDS, _SILENT_SECONDS = 0.1, 2.0, 3.0
 _FIRST_SECONDS = 3.0
 """How long a request waits for the first connection after a start."""
 _ROUND_TRIPS = 16
 _LONGEST_REGISTRATION = 2_048
 _BOUND_TO_A_SERVER = (Subscribe, Credit, Unsubscribe, AgentBeat, SaveRequest, FollowLog)
-"""Requests that belong to a connection with one server, and so can't be passed on."""
+"""Requests that depend on a connection to one server, and so can't be forwarded."""
 
 
 class WanLink:
-    """One datacenter. It is used on one event loop."""
+    """The link to one datacenter. Use it on one event loop only."""
 
     def __init__(self, joined: gateway.Joined) -> None:
         self.joined = joined
@@ -52,16 +52,16 @@ class WanLink:
         self.fault = ""
         self.servers: tuple[ServerElsewhere, ...] = ()
         self.cluster_id = self._found = joined.cluster_id
-        """The cluster that this line is to, and the one that its servers belonged to when they last answered."""
+        """The expected cluster id, and the one that the servers last reported."""
         servers = [(one.address, one.public_key) for one in joined.servers]
         self.client = AsyncClient(servers, token=joined.token, name="gateway")
         self._trips: deque[float] = deque(maxlen=_ROUND_TRIPS)
         self._contact: float | None = None
         self._look_at = 0.0
         self._cut: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        """Done when the line is cut. Another one takes its place when the line is up again."""
+        """Completes when the link goes down. Replaced when the link is up again."""
         self._settled = asyncio.Event()
-        """Whether it is known if there is a path."""
+        """Set once it is known whether there is a path."""
         self._task = asyncio.get_running_loop().create_task(self._watch())
 
     def close(self) -> None:
@@ -77,18 +77,18 @@ class WanLink:
 
     @property
     def silence(self) -> float:
-        """Return for how many seconds changes may be missing; 0 while the line is up."""
+        """Return for how many seconds changes may be missing; 0 while the link is up."""
         return 0.0 if self.up else time.monotonic() - (self._contact or 0.0)
 
     async def ask(self, body: Body, token: str, budget: float) -> ReplyBody:
-        """Pass a request on. Raises: RequestError; NoPathError at once if the line is cut."""
+        """Forward a request. Raises: RequestError; NoPathError at once if the link is down."""
         if isinstance(body, _BOUND_TO_A_SERVER) or (isinstance(body, Keepalive) and not body.client):
             raise InvalidError(f"{type(body).__name__} can't be asked of another datacenter: connect to its servers")
         await self.settled(budget)
         if not self.up:
             raise NoPathError(NO_PATH)
         if isinstance(body, Write) and not _registers(body):
-            reply = self.client.send(body, token=token, timeout=budget)  # with a number, if it has none
+            reply = self.client.send(body, token=token, timeout=budget)  # adds a sequence number if there is none
         else:
             reply = self.client.start(request_types.relay(body, token, budget))
         return await self.unless_cut(reply, has_effect=policy_of(body).has_effect)
@@ -103,7 +103,8 @@ class WanLink:
                 self._settled.set()
 
     async def unless_cut(self, reply: "asyncio.Future[T]", *, has_effect: bool) -> T:
-        """Wait for a reply. Raises: NoPathError or OutcomeUnknownError as soon as the line is cut."""
+        """Wait for a reply. Raises: NoPathError or OutcomeUnknownError as soon as the link goes
+        down."""
         try:
             await asyncio.wait((reply, self._cut), return_when=asyncio.FIRST_COMPLETED)
             if reply.done():
@@ -111,42 +112,42 @@ class WanLink:
         finally:
             reply.cancel()
         if has_effect:
-            raise OutcomeUnknownError(f"the line to {self.joined.name} was cut before the answer came")
+            raise OutcomeUnknownError(f"the link to {self.joined.name} went down before the response arrived")
         raise NoPathError(NO_PATH)
 
     async def _watch(self) -> None:
-        look: asyncio.Task[None] | None = None
+        probe: asyncio.Task[None] | None = None
         while True:
             if self.up and not self.client.connected:
                 self._change(False, "all connections are lost")
                 self._look_at = 0.0
-            if (look is None or look.done()) and time.monotonic() >= self._look_at:
-                look = asyncio.get_running_loop().create_task(self._look())
+            if (probe is None or probe.done()) and time.monotonic() >= self._look_at:
+                probe = asyncio.get_running_loop().create_task(self._look())
             await asyncio.sleep(_STEP_SECONDS)
 
     async def _look(self) -> None:
-        """Ask for the list of servers. That tells whether somebody answers, how fast, and who.
-        While no server is connected, the question waits for the first one."""
-        begun, connected = time.monotonic(), bool(self.client.connected)
+        """Request the server list, which shows whether the datacenter responds, how fast, and which
+        cluster it is. While no server is connected, the request waits for the first one."""
+        started, connected = time.monotonic(), bool(self.client.connected)
         try:
             reply = await self.client.ask(request_types.request(ServersRequest(), _SILENT_SECONDS))
-            found = request_types.expect(reply, Servers)
+            servers = request_types.expect(reply, Servers)
         except CoorddError as error:
             self._change(False, str(error))
             return
         self._contact = time.monotonic()
         self._look_at = self._contact + _LOOK_SECONDS
-        self.cluster_id = self.cluster_id or found.cluster_id
-        if found.cluster_id:
-            self._found = found.cluster_id
-            self.servers = found.from_afar()
-        if found.cluster_id != self.cluster_id or not found.cluster_id:
-            now = f"to another cluster now, {found.cluster_name}" if found.cluster_id else "to no cluster yet"
+        self.cluster_id = self.cluster_id or servers.cluster_id
+        if servers.cluster_id:
+            self._found = servers.cluster_id
+            self.servers = servers.from_afar()
+        if servers.cluster_id != self.cluster_id or not servers.cluster_id:
+            now = f"to another cluster now, {servers.cluster_name}" if servers.cluster_id else "to no cluster yet"
             self._change(False, f"its servers belong {now}")
             return
         if connected:
-            self._trips.append(self._contact - begun)
-        else:  # the time was that of connecting: measure again
+            self._trips.append(self._contact - started)
+        else:  # that time included connecting: measure again
             self._look_at = self._contact
         self._change(True, "")
 
@@ -163,6 +164,6 @@ class WanLink:
 
 
 def _registers(body: Write) -> bool:
-    """Return whether the write registers a client there, which has no number yet."""
+    """Return whether the write registers a client, which has no sequence number yet."""
     is_short = len(body.command) <= _LONGEST_REGISTRATION
     return is_short and isinstance(command_decoder.decode(body.command), RegisterClient)

@@ -1,21 +1,21 @@
 """Messages between clients and servers, and between local programs and their agent.
 
-A server or agent answers on a `ClientSocket`; a client opens a `Connection`:
+A server or agent listens on a `ClientSocket`; a client opens a `Connection`:
 
     connection = Connection.to_server(context, "10.0.0.1:8311", server_key, pair)
     ...                                # wait on `poll_target` until `connection.up`
     connection.send(request)           # False if it was not sent
     replies = connection.receive(100)
 
-On the network both sides use CURVE. Any client key is accepted, because a client's rights depend on
-its ACL token. On a path (`ipc://`) there is no CURVE: the file has mode 0600, so only its owner can
-connect.
+On the network both sides use CURVE. Any client key is accepted, because a client's permissions come
+from its ACL token. A Unix socket (`ipc://`) has no CURVE: its file has mode 0600, so only its owner
+can connect.
 
-A message is a single frame. Nothing is queued for a party that is not connected, and `send` tells
-whether a message was dropped.
+A message is a single frame. Nothing is queued for a disconnected party, and `send` returns whether
+the message was sent.
 
-A `Connection` is used once. It tries to connect until it is up. When it is lost it stays lost, so
-that callers that wait for an answer learn about it. To go on, open another one.
+A `Connection` is used once. It retries until it is up, and once lost it stays lost, so that callers
+waiting for a reply notice. Open a new one to reconnect.
 """
 
 import errno
@@ -61,14 +61,14 @@ MAX_REQUEST_BYTES = MAX_COMMAND_BYTES + 64 * 1024
 """Largest request that a server reads. A connection that sends a larger one is closed."""
 
 _QUEUE = 1024
-"""Messages that may wait for one connection. An agent sends requests for many programs at once, and
-each answer must find room."""
+"""Queue length of one connection. An agent sends requests for many programs at once, and all
+replies must fit."""
 _SLOW_READER_MS = 30_000
-"""The kernel closes a connection if the other side has had no room for this long. Clients are
-sometimes busy for some seconds, and would lose the answers that are on their way."""
+"""The kernel closes a connection whose receive window stays full for this long. A shorter limit
+would lose the replies to clients that are busy for a few seconds."""
 _HANDSHAKE_MS = 15_000
-"""Time limit of a handshake. After an outage all agents connect at once, and with a shorter limit
-all of them would give up and begin anew."""
+"""Handshake timeout. After an outage all agents connect at once, and with a shorter timeout they
+would all give up and start over."""
 _FIRST_PART = zmq.NOBLOCK | zmq.SNDMORE
 _LARGE_BYTES = 16 * 1024
 """Only frames from this size on are counted by their bytes."""
@@ -76,9 +76,11 @@ _MAX_UNREAD_BYTES = 16 * 1024 * 1024
 
 
 class ClientSocket:
-    """The socket to which clients connect. Only one thread may use it. To slow clients down, stop
-    polling it: TCP then holds them up. Created by `on_network` or `on_path`, which raise InUseError
-    or ConfigError."""
+    """The socket to which clients connect. Not thread-safe.
+
+    For backpressure, stop polling it: TCP then blocks the clients. Create it with `on_network` or
+    `on_path`, which raise InUseError or ConfigError.
+    """
 
     def __init__(self, router: Socket, address: str, *, unread_bounded: bool) -> None:
         self._router = router
@@ -86,7 +88,7 @@ class ClientSocket:
         self.address = address
         """Where clients connect to: `host:port`, or `ipc://path`."""
         self.dropped = 0
-        """Number of incoming messages with a wrong shape."""
+        """Number of malformed incoming messages."""
         self.drained = False
         """See `poller.Receiver`."""
         self._unread = _Unread() if unread_bounded else None
@@ -120,8 +122,8 @@ class ClientSocket:
 
     @property
     def fd(self) -> int:
-        """Return the file descriptor for asyncio. It needs the same care as
-        `Connection.poll_target`, which a `Poller` takes by itself."""
+        """Return the file descriptor for asyncio. It is edge-triggered like
+        `Connection.poll_target`; a `Poller` handles that automatically."""
         return int(self._router.getsockopt(zmq.FD))
 
     def receive(self, max_messages: int, max_bytes: int) -> list[tuple[bytes, bytes]]:
@@ -129,8 +131,8 @@ class ClientSocket:
         return list(self.take(max_messages, max_bytes))
 
     def take(self, max_messages: int, max_bytes: int) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the same messages one by one. Those that the caller does not take stay in the
-        socket, and a `Poller` reports them again."""
+        """Yield the same messages one by one. Unconsumed messages stay in the socket, and a
+        `Poller` reports them again."""
         size = 0
         self.drained = False
         for count in range(max_messages):
@@ -188,7 +190,7 @@ class ClientSocket:
         return True
 
     def relieved(self) -> list[bytes]:
-        """Return the connections that refused a large frame and have room again, each once."""
+        """Return the connections that refused a large frame and have capacity again, each once."""
         return self._unread.relieved() if self._unread is not None else []
 
     def close(self) -> None:
@@ -196,7 +198,7 @@ class ClientSocket:
 
 
 class _Unread:
-    """Counts the bytes of large frames that each connection has not taken yet: ZeroMQ limits only
+    """Counts the bytes of large frames still queued for each connection, since ZeroMQ limits only
     their number."""
 
     def __init__(self) -> None:
@@ -213,13 +215,13 @@ class _Unread:
 
     def sent(self, connection: bytes, frame: zmq.Frame) -> None:
         self._frames.setdefault(connection, deque()).append((frame.tracker, len(frame)))
-        if len(self._frames) > self._max_known:  # forget connections that have taken everything
+        if len(self._frames) > self._max_known:  # forget connections with empty queues
             for known in list(self._frames):
                 self._bytes(known)
             self._max_known = 64 + 2 * len(self._frames)
 
     def relieved(self) -> list[bytes]:
-        relieved = [each for each in self._refused if self._bytes(each) < _MAX_UNREAD_BYTES // 2]
+        relieved = [connection for connection in self._refused if self._bytes(connection) < _MAX_UNREAD_BYTES // 2]
         self._refused.difference_update(relieved)
         return relieved
 
@@ -235,15 +237,15 @@ class _Unread:
 
 
 class Connection:
-    """One connection of a client to a server or to the local agent. Only one thread may use it.
+    """One connection of a client to a server or to the local agent. Not thread-safe.
 
-    Created by `to_server` or `to_path`. There are four states:
+    Create it with `to_server` or `to_path`. It has four states:
 
     - connecting: neither `up` nor `lost`. Messages can't be sent.
-    - `rejected`: still connecting, but the other side has ended a connection before it was up. It
-      does not hold the expected key, or is no coordd server.
+    - `rejected`: still connecting, but the other side closed a connection during the handshake. It
+      lacks the expected key, or is not a coordd server.
     - `up`: the handshake is complete, and messages can be sent.
-    - `lost`: the connection has ended and will never be up again.
+    - `lost`: the connection is closed, and will never be up again.
     """
 
     def __init__(self, dealer: Socket, target: str) -> None:
@@ -264,7 +266,7 @@ class Connection:
     @classmethod
     def to_server(cls, context: Context, address: str, server_key: str, pair: KeyPair) -> "Connection":
         """Connect to a server at a numeric address. Raises: ConfigError if the address is not
-        numeric or `server_key` is no key, TransportError if no file descriptor is left."""
+        numeric or `server_key` is invalid, TransportError if no file descriptor is left."""
         dealer = _open_dealer(context)
         try:
             secure_client(dealer, server_key, pair)
@@ -282,10 +284,12 @@ class Connection:
 
     @property
     def poll_target(self) -> int:
-        """Return a file descriptor that becomes readable when anything changes: the connection is
-        up or lost, or a message has come. It is edge-triggered, and sending or receiving may
-        consume the event. So do this before waiting on it, and after each send: receive until
-        nothing comes, and look at `up`."""
+        """Return a file descriptor that becomes readable when the connection is up or lost, or a
+        message arrives.
+
+        It is edge-triggered, and sending or receiving may consume the event. Before waiting on it,
+        and after each send, receive until the queue is empty and check `up`.
+        """
         return int(self._dealer.getsockopt(zmq.FD))
 
     @property
@@ -295,7 +299,8 @@ class Connection:
         if self._was_up:
             self.lost = self.lost or ended
         else:
-            # ZeroMQ reports a failed handshake as an end too, and tries again. It does not report a refused connection.
+            # ZeroMQ reports a failed handshake as a disconnect, and retries. It does not report a
+            # refused connection.
             self.rejected = self.rejected or ended
             self._was_up = writable(self._dealer)
         return self._was_up and not self.lost
@@ -312,8 +317,7 @@ class Connection:
         return True
 
     def receive(self, max_messages: int) -> list[bytes]:
-        """Return the waiting messages, all if they are fewer than `max_messages`. Those of several
-        parts are dropped."""
+        """Return up to `max_messages` waiting messages. Multipart messages are dropped."""
         received: list[bytes] = []
         while len(received) < max_messages and readable(self._dealer):
             frame = self._dealer.recv(zmq.NOBLOCK, copy=False)
@@ -329,8 +333,8 @@ class Connection:
         self._dealer.close()
 
     def _has_ended(self) -> bool:
-        """Return whether the connection has ended since the last call. ZeroMQ connects again by
-        itself, so only its monitor tells."""
+        """Return whether the connection was closed since the last call. ZeroMQ reconnects
+        automatically, so only its monitor shows this."""
         ended = False
         while readable(self._ended):
             self._ended.recv_multipart(zmq.NOBLOCK)

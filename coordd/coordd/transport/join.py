@@ -1,8 +1,8 @@
-"""The port on which servers with the same cluster secret find each other, and agents find the
+"""The join port, where servers with the same cluster secret find each other, and agents find the
 servers.
 
-Its key pair is derived from the secret (`ClusterSecret`), so a handshake between two servers with
-different secrets fails. Each caller has a key pair of its own.
+Its key pair is derived from the secret (`ClusterSecret`), so the handshake fails between servers
+with different secrets. Each caller has its own key pair.
 """
 
 import zmq
@@ -16,7 +16,7 @@ _LOOK_AWAY_SECONDS = 60.0
 
 
 class MeetingSocket(ClientSocket):
-    """The socket of that port. One thread asks it now and then."""
+    """The listening socket of the join port. One thread polls it periodically."""
 
     def __init__(self, router: Socket, address: str) -> None:
         super().__init__(router, address, unread_bounded=False)
@@ -34,14 +34,16 @@ class MeetingSocket(ClientSocket):
         return cls(router, router.getsockopt_string(zmq.LAST_ENDPOINT).removeprefix("tcp://"))
 
     def sender_key(self) -> str:
-        """Return the public key of the sender of the last message, as the handshake has proved it."""
+        """Return the authenticated public key of the last message's sender."""
         assert self._last is not None
         return str(self._last.get("User-Id"))
 
     def met_another_secret(self, now: float) -> bool:
-        """Return whether somebody with another secret has tried to connect. After a failed
-        handshake this stops looking for a minute. A refused caller tries again for ever, and
-        ZeroMQ's thread blocks if nobody takes the events about it."""
+        """Return whether a caller with another secret has tried to connect.
+
+        After a failed handshake, monitoring stops for a minute: a refused caller retries forever,
+        and ZeroMQ's thread blocks if its monitor events are not read.
+        """
         if self._failures is None:
             if now >= self._look_at:
                 self._failures = self._router.get_monitor_socket(zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL)

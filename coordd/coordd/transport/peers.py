@@ -1,5 +1,5 @@
-"""Messages between servers: bytes with a proved sender. A message that can't be delivered at once
-is dropped.
+"""Messages between servers: bytes with an authenticated sender. A message that can't be delivered
+at once is dropped.
 
 A server has one ROUTER, which receives everything. For each peer it has two DEALERs to send:
 
@@ -7,18 +7,17 @@ A server has one ROUTER, which receives everything. For each peer it has two DEA
     s1 --DEALER (snapshot)--> s2's ROUTER
     s1's ROUTER <--(Raft)---- s2's DEALER
 
-The chunks of a snapshot have a connection of their own, because they must not delay a heartbeat on
-the same TCP connection. Nothing is ever answered over an incoming connection. So its routing id,
-which the other side may choose, has no meaning. The sender is identified by the key that the
-handshake has proved.
+Snapshot chunks have their own connection, so that they never delay a heartbeat. Nothing is sent
+back over an incoming connection, so its routing id, which the sender may choose, has no meaning.
+The key from the handshake identifies the sender.
 
-A message is one frame. Nothing is queued for a peer that is not connected, and the queue of a
-connection that ends is dropped. Raft repeats what is lost, while a flood of old messages after a
-partition would help nobody.
+A message is one frame. Nothing is queued for a disconnected peer, and the queue of a closed
+connection is dropped. Raft resends what is lost, and a flood of old messages after a partition
+would be useless.
 
-A peer is connected if the connection to it is authenticated and has room. ZeroMQ notices a closed
-connection at once, and after 3 s one that acknowledges nothing. `connected_peers` asks ZeroMQ each
-time, so no state has to be kept here.
+A peer is connected if the connection to it is authenticated and its queue is not full. ZeroMQ
+notices a closed connection at once, and one that acknowledges nothing after 3 s. `connected_peers`
+asks ZeroMQ each time, so this module keeps no such state.
 """
 
 from collections.abc import Mapping
@@ -66,11 +65,12 @@ class PeerSockets:
         self._handshakes: dict[ServerId, Socket] = {}
         """Monitors of `_out`, which report failed handshakes."""
         self._last_frames: dict[str, zmq.Frame] = {}
-        """The last small message of each sender, which tells its address."""
+        """The last small message of each sender, which carries its address."""
         self.drained = False
         """See `poller.Receiver`."""
         self.dropped = 0
-        """Number of incoming messages that had a wrong shape, or no proved and accepted sender."""
+        """Number of incoming messages that were malformed, or had no authenticated and accepted
+        sender."""
         self._router = open_socket(context, zmq.ROUTER, queue=_QUEUE)
         self._incoming = Incoming(self._router)
         keep_apart(self._router, context, servers=True)
@@ -91,7 +91,7 @@ class PeerSockets:
         known = {key for _, key in peers.values()}
         self._last_frames = {key: frame for key, frame in self._last_frames.items() if key in known}
         missing = {server: peer for server, peer in peers.items() if server not in self._peers}
-        return {server: fault for server, peer in missing.items() if (fault := self._connect(server, peer))}
+        return {server: error for server, peer in missing.items() if (error := self._connect(server, peer))}
 
     def send(self, server: ServerId, frame: bytes, bulk: bool = False) -> bool:
         """Send a message. Returns False if the peer is unknown, not connected or too slow."""
@@ -178,15 +178,15 @@ class PeerSockets:
 
 def _drain(monitor: Socket) -> bool:
     """Take all waiting events. Returns whether there were any."""
-    found = False
+    had_events = False
     while readable(monitor):
         monitor.recv_multipart(zmq.NOBLOCK)
-        found = True
-    return found
+        had_events = True
+    return had_events
 
 
 def _proved_key(frame: zmq.Frame) -> str | None:
-    """Return the key that the handshake has proved, or None if the frame came without a handshake."""
+    """Return the key from the handshake, or None if the frame came without a handshake."""
     try:
         key = frame.get("User-Id")
     except zmq.ZMQError:

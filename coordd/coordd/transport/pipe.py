@@ -17,7 +17,7 @@ import struct
 _LENGTH = struct.Struct(">I")
 _READ_BYTES = 1024 * 1024
 MAX_UNSENT_BYTES = 32 * 1024 * 1024
-"""How much may wait for the other side. The largest message has 8 MiB."""
+"""Maximum size of the send buffer. The largest message has 8 MiB."""
 
 
 class Pipe:
@@ -49,7 +49,7 @@ class Pipe:
         return True
 
     def flush(self) -> None:
-        """Send as much of what waits as the other side can take now."""
+        """Send as much of the buffer as the other side accepts now."""
         sent = 0
         try:
             with memoryview(self._out) as out:
@@ -62,8 +62,8 @@ class Pipe:
         del self._out[:sent]
 
     def receive(self) -> list[bytes]:
-        """Return the messages that have arrived. What does not fit into one turn stays in the
-        socket, which is then still readable."""
+        """Return the messages that have arrived. Data beyond one read stays in the socket, which
+        remains readable."""
         try:
             data = self._end.recv(_READ_BYTES)
             self.ended = self.ended or not data
@@ -72,15 +72,15 @@ class Pipe:
             return []
         except OSError:
             self.ended = True
-        frames, at = [], 0
-        while at + _LENGTH.size <= len(self._in):
-            (length,) = _LENGTH.unpack_from(self._in, at)
-            end = at + _LENGTH.size + length
+        frames, offset = [], 0
+        while offset + _LENGTH.size <= len(self._in):
+            (length,) = _LENGTH.unpack_from(self._in, offset)
+            end = offset + _LENGTH.size + length
             if end > len(self._in):
                 break
-            frames.append(bytes(self._in[at + _LENGTH.size : end]))
-            at = end
-        del self._in[:at]
+            frames.append(bytes(self._in[offset + _LENGTH.size : end]))
+            offset = end
+        del self._in[:offset]
         return frames
 
     def close(self) -> None:

@@ -1,14 +1,14 @@
-"""Waits until a socket, a file descriptor or another thread needs the event loop.
+"""Wait until a socket, a file descriptor or another thread needs the event loop.
 
-`Poller.poll(timeout)` returns the registered things that are ready. A `Wakeup` lets any thread, or
-a signal handler, end the wait:
+`Poller.poll(timeout)` returns the registered sources that are ready. A `Wakeup` lets any thread, or
+a signal handler, interrupt the wait:
 
     other thread:  queue.append(job)     event loop:  poller.poll(timeout)
                    wakeup.wake()                      wakeup.clear()
                                                       take all jobs from the queue
 
-The order matters on both sides. The job must be there before `wake`, and `clear` must come before
-the loop looks for jobs. Then no wake-up is lost, however many are combined into one.
+The order matters on both sides: queue the job before `wake`, and `clear` before checking for jobs.
+Then no wake-up is lost, however many are coalesced.
 """
 
 import math
@@ -21,7 +21,7 @@ import zmq
 from coordd.transport.sockets import Socket, readable
 
 _LONGEST_MS = 24 * 3600 * 1000
-"""The longest single wait. The kernel accepts at most some 24 days."""
+"""The kernel accepts timeouts of at most about 24 days."""
 
 
 @runtime_checkable
@@ -42,11 +42,11 @@ class Receiver(Protocol):
 
 
 Thing: TypeAlias = Pollable | int
-"""What can be registered. An int is a file descriptor."""
+"""An event source. An int is a file descriptor."""
 
 
 class Wakeup:
-    """Ends the wait of another thread. Other threads may only call `wake`."""
+    """Interrupts a `Poller` from another thread. Other threads may only call `wake`."""
 
     def __init__(self) -> None:
         self._fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
@@ -57,15 +57,15 @@ class Wakeup:
         return self._fd
 
     def wake(self) -> None:
-        """End the wait. May be called from any thread and from signal handlers, since it takes no
-        lock. Has no effect after `close`."""
+        """Interrupt the wait. Safe in any thread and in signal handlers, since it takes no lock.
+        Has no effect after `close`."""
         if not self._pending and self._fd >= 0:
             self._pending = True
             os.eventfd_write(self._fd, 1)
 
     def clear(self) -> None:
-        """Reset the wake-up. Call this before looking for work. The flag is reset last, because a
-        wake-up between the two lines would be lost otherwise."""
+        """Reset the wake-up; call this before checking for work. The flag is reset last, or a
+        wake-up between the two steps would be lost."""
         try:
             os.eventfd_read(self._fd)
         except BlockingIOError:
@@ -80,24 +80,23 @@ class Wakeup:
 
 
 class Poller:
-    """Waits for several things at once. Only one thread may use it.
+    """Waits for several event sources at once. Not thread-safe.
 
-    `zmq.Poller` asks each socket twice before a wait and once after it, by two system calls each
-    time. This one asks a socket before the wait only if its owner does not know that it is empty
-    (`drained`), and after the wait only if its descriptor woke the loop. The question before the
-    wait is necessary, because the descriptor only reports what has happened since the socket was
-    last asked.
+    `zmq.Poller` queries each socket twice before a wait and once after it, with two system calls
+    each time. This poller queries a socket before the wait only if it is not known to be empty
+    (`drained`), and after the wait only if its descriptor fired. The query before the wait is
+    necessary, because the descriptor is edge-triggered.
     """
 
     def __init__(self) -> None:
         self._poll = select.poll()
         self._things: dict[int, Thing] = {}
-        """The registered things, by descriptor."""
+        """The registered sources, by descriptor."""
         self._sockets: dict[int, tuple[Receiver, Socket]] = {}
-        """Those that have a ZeroMQ socket, by descriptor."""
+        """The sources that have a ZeroMQ socket, by descriptor."""
 
     def register(self, thing: Thing) -> None:
-        """Wait for input from this thing too. Registering it again has no effect."""
+        """Add an event source. Registering it again has no effect."""
         target = thing if isinstance(thing, int) else thing.poll_target
         descriptor = _descriptor(target)
         self._things[descriptor] = thing
@@ -107,17 +106,20 @@ class Poller:
         self._poll.register(descriptor, select.POLLIN)
 
     def unregister(self, thing: Thing) -> None:
-        """Stop waiting for a thing, before it is closed. Has no effect if it is not registered."""
+        """Remove an event source before it is closed. Has no effect if it is not registered."""
         descriptor = _descriptor(thing if isinstance(thing, int) else thing.poll_target)
         self._sockets.pop(descriptor, None)
         if self._things.pop(descriptor, None) is not None:
             self._poll.unregister(descriptor)
 
     def poll(self, timeout: float | None) -> set[Thing]:
-        """Wait until something is ready, and return what is. None waits for ever, and 0 does not
-        wait. The result may be empty before the time is over, when a socket had internal work to
-        do, or after a day. The timeout is rounded up to whole milliseconds, so that a loop does not
-        spin just before a deadline."""
+        """Wait until a source is ready, and return the ready ones. None waits forever, and 0 does
+        not wait.
+
+        The result may be empty before the timeout, if a socket had internal work to do, or after a
+        day. The timeout is rounded up to whole milliseconds, so that a loop does not spin just
+        before a deadline.
+        """
         ready: set[Thing] = set()
         for descriptor, (receiver, socket) in self._sockets.items():
             if not receiver.drained and readable(socket):

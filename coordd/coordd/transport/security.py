@@ -1,15 +1,15 @@
-"""CURVE key pairs, their files, and the gate that decides whose handshake is accepted.
+"""CURVE key pairs, their files, and the gate that authenticates handshakes.
 
 Every network socket is a CURVE server or client, so nothing is sent in plaintext. Each server
 socket belongs to a domain:
 
-- "raft": only accepted keys may connect. These are the keys of the other servers.
-- "client": any key may connect. Clients are known by their ACL token, and the key only
+- "raft": only the keys of the other servers may connect.
+- "client": any key may connect. Clients authenticate with their ACL token, and the key only
   encrypts.
 
-The gate answers ZeroMQ's authentication requests (ZAP). Without such a handler libzmq would accept
-every key. So each server socket enforces its domain (`secure_server`), and a missing handler means
-that nobody can connect. The handler is also bound before any socket can be created with it.
+The gate is ZeroMQ's authentication handler (ZAP). Without a handler libzmq would accept every key.
+So each server socket enforces its domain (`secure_server`), which refuses all connections if the
+handler is missing. The handler is also bound before any socket can be created with it.
 """
 
 import contextlib
@@ -40,7 +40,7 @@ Domain: TypeAlias = Literal["raft", "client"]
 _ZAP_ENDPOINT = "inproc://zeromq.zap.01"
 _REFUSAL_LOG_SECONDS = 60.0
 _REFUSALS_TOLD = 16
-"""Refused keys that are reported within that time: a stranger could draw ever new ones."""
+"""Refused keys that are logged in that interval. A caller could generate any number of keys."""
 _KEY_LENGTH = 40
 
 
@@ -92,7 +92,7 @@ def write_secret_file(path: Path, text: str) -> None:
 
 
 def is_there(path: Path) -> bool:
-    """Return whether there is a key file. Raises: ConfigError if its folder can't be looked into."""
+    """Return whether the key file exists. Raises: ConfigError if its directory can't be read."""
     try:
         return exists(path)
     except OSError as error:
@@ -103,18 +103,18 @@ def load_key_file(path: Path) -> KeyPair:
     """Read a key pair. Raises: ConfigError, which names the file, also if other users may read it."""
     try:
         with path.open("rb") as file:
-            found = os.fstat(file.fileno())
+            status = os.fstat(file.fileno())
             text = file.read(4096)
     except OSError as error:
         raise ConfigError(f"key file {path} can't be read: {error.strerror}") from error
-    if fault := exposure(path, found):
-        raise ConfigError(f"key file {fault}")
+    if problem := exposure(path, status):
+        raise ConfigError(f"key file {problem}")
     try:
         keys = tomllib.loads(decode_text(text))
         pair = KeyPair(check_key(str(keys["public"])), check_key(str(keys["secret"])))
     except (ValueError, KeyError, ConfigError) as error:
         raise ConfigError(
-            f"key file {path} is not a key file of coordd; make one with: coordctl keys generate"
+            f"key file {path} is not a key file of coordd; make one with: coordctl keygen generate"
         ) from error
     if zmq.curve_public(pair.secret.encode()) != pair.public.encode():
         raise ConfigError(f"key file {path}: the public key does not belong to the secret one")
@@ -135,22 +135,23 @@ class ClusterSecret:
     """The secret that all servers of a cluster share. Two things are derived from it with HKDF (RFC
     5869):
 
-    - `pair` is the key pair of the ports where servers meet. Those who know its public key can
-      connect, and only those who know the secret can answer.
-    - `prove` lets a server show that it knows the secret itself, and not only that public key.
+    - `pair` is the key pair of the join ports. Its public key is enough to connect, but answering
+      requires the secret.
+    - `prove` lets a server show that it knows the secret, and not only that public key.
     """
 
     def __init__(self, text: str) -> None:
-        """Derive the keys from a text as `draw` returns it. Raises: ConfigError for any other."""
+        """Derive the keys from a string as `generate` returns it. Raises: ConfigError for any other
+        string."""
         if re.fullmatch("[0-9a-f]{64}", text) is None:
             raise ConfigError(
-                "the cluster's secret must have 64 hexadecimal digits; make one with: coordctl keys cluster"
+                "the cluster's secret must have 64 hexadecimal digits; make one with: coordctl keygen cluster"
             )
         extracted = hmac.digest(b"coordd cluster secret", bytes.fromhex(text), "sha256")
-        meeting, self._proof_key = (
+        join_key, self._proof_key = (
             hmac.digest(extracted, purpose + b"\1", "sha256") for purpose in (b"meeting key pair", b"server proof")
         )
-        secret = z85.encode(meeting)
+        secret = z85.encode(join_key)
         self.pair = KeyPair(zmq.curve_public(secret).decode(), secret.decode())
 
     @staticmethod
@@ -173,10 +174,12 @@ def secure_client(socket: Socket, server_key: str, pair: KeyPair) -> None:
 
 
 class Gate:
-    """Decides whose handshake is accepted, on a thread of its own. Create one for each context
-    before any socket, and close it after them. `refused(domain, key)` is called on that thread when
-    a key is refused. Refused parties try again for ever, so it is called at most once a minute for
-    each key, and only for a few keys."""
+    """Authenticates handshakes (ZAP), on its own thread.
+
+    Create one for each context before any socket, and close it after them. `refused(domain, key)`
+    is called on that thread when a key is refused. Refused parties retry forever, so it is called
+    at most once a minute for each key, and only for a few keys.
+    """
 
     def __init__(self, context: Context, refused: Callable[[str, str], None] | None = None) -> None:
         self._refused = refused
@@ -220,7 +223,7 @@ class Gate:
         while not self._stopped:
             poller.poll(None)
             self._wakeup.clear()
-            # No handshake may end this thread, because no server could connect after that.
+            # No handshake may kill this thread, because no server could connect after that.
             try:
                 self._answer_all()
             except Exception:  # noqa: S112
@@ -236,8 +239,9 @@ class Gate:
             if len(parts) < 4:
                 continue
             key = self._judge(parts[2:])
-            # 300 means "temporary" (RFC 27): the client is cut off silently and tries again. After 400 it would give up
-            # for good, and a server whose key is accepted later could never connect.
+            # 300 means "temporary" (RFC 27): the client is disconnected silently and retries. After
+            # 400 it would give up permanently, and a server whose key is accepted later could never
+            # connect.
             status = [b"200", b"OK", key.encode()] if key else [b"300", b"refused", b""]
             self._socket.send_multipart([parts[0], b"", b"1.0", parts[3], *status, b""], zmq.NOBLOCK)
 

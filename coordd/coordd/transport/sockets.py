@@ -1,14 +1,14 @@
-"""What all ZeroMQ sockets have in common: the context, limits, addresses and binding.
+"""Shared setup of ZeroMQ sockets: the context, limits, addresses and binding.
 
-ZeroMQ's defaults don't fit a cluster: unlimited frames, 30 s for a handshake, endless waiting at
-the end, 1000 queued messages for an absent peer, and minutes until a silent connection ends.
+ZeroMQ's defaults don't fit a cluster: unlimited frames, 30 s for a handshake, unlimited linger,
+1000 queued messages for an absent peer, and minutes until a silent connection is closed.
 `_BASE_OPTIONS` and `open_socket` replace them.
 
-Silent connections are ended by the kernel, if sent data is not acknowledged in time. ZeroMQ's own
-heartbeats are not used, because libzmq 4.3.5 aborts the process under certain conditions
-(zeromq/libzmq#3937): a heartbeat is due on a connection that is not read because our queue is full,
-and whose other side is gone. Any client could do that to a server. A process that hangs while its
-kernel still answers is noticed by those who wait for its replies.
+The kernel closes silent connections when sent data is not acknowledged in time. ZeroMQ's own
+heartbeats are not used, because libzmq 4.3.5 aborts the process (zeromq/libzmq#3937) if a heartbeat
+is due on a connection whose peer is gone while our receive queue is full. Any client could trigger
+that on a server. A process that hangs while its kernel still responds is detected by request
+timeouts.
 """
 
 import errno
@@ -32,10 +32,10 @@ _SILENCE_MS = 3_000
 minutes."""
 _RECONNECT_MS = 50
 _RECONNECT_LONGEST_MS = 500
-"""Longest pause between attempts to connect. An election takes less than a second."""
+"""Maximum reconnect backoff. An election takes less than a second."""
 
 _PARTS_AT_ONCE = 16
-"""Parts of a message that are skipped in one call, so that a turn takes only milliseconds."""
+"""Message parts that are skipped in one call, so that a loop iteration takes only milliseconds."""
 
 _BASE_OPTIONS: tuple[tuple[zmq.SocketOption, int], ...] = (
     (zmq.LINGER, 0),
@@ -54,13 +54,16 @@ _BASE_OPTIONS: tuple[tuple[zmq.SocketOption, int], ...] = (
 
 
 def open_context(threads: int = 1) -> Context:
-    """Create a ZeroMQ context: one for each process, and one for each loop that must end on its
-    own. A server has two I/O threads, one of them only for the other servers: thousands of clients
-    that connect at once keep a thread busy for seconds, and heartbeats must not wait for that.
-    Raises: TransportError if this libzmq is too old or was built without CURVE."""
+    """Create a ZeroMQ context: one for each process, and one for each loop that shuts down
+    separately.
+
+    A server has two I/O threads, one of them only for the other servers: thousands of clients that
+    connect at once keep a thread busy for seconds, and heartbeats must not wait for that. Raises:
+    TransportError if this libzmq is too old or was built without CURVE.
+    """
     if zmq.zmq_version_info() < _OLDEST_LIBZMQ:
         wanted = ".".join(map(str, _OLDEST_LIBZMQ))
-        raise TransportError(f"libzmq {zmq.zmq_version()} has known security holes; install {wanted} or newer")
+        raise TransportError(f"libzmq {zmq.zmq_version()} has known vulnerabilities; install {wanted} or newer")
     if not zmq.has("curve"):
         raise TransportError("this libzmq was built without CURVE encryption; install one that has it")
     context: Context = zmq.Context()
@@ -137,7 +140,7 @@ _EVENTS, _POLLIN = int(zmq.EVENTS), int(zmq.POLLIN)
 
 def writable(socket: Socket) -> bool:
     """Return whether a message could be sent now: a peer is connected and authenticated, and its
-    queue has room."""
+    queue is not full."""
     return bool(int(socket.getsockopt(zmq.EVENTS)) & zmq.POLLOUT)
 
 
@@ -156,10 +159,12 @@ class Incoming:
         costs as much as receiving."""
 
     def receive(self) -> tuple[bytes, zmq.Frame] | None:
-        """Return the next message as (routing id, frame), or None if there is none. A message of
-        several parts, whose number ZeroMQ does not limit, is returned as an empty frame. If there
-        are many, further calls skip them, and each of these returns an empty routing id and an
-        empty frame."""
+        """Return the next message as (routing id, frame), or None if there is none.
+
+        A multipart message, whose number of parts ZeroMQ does not limit, is returned as an empty
+        frame. If it has many parts, further calls skip them, and each returns an empty routing id
+        and an empty frame.
+        """
         if self._unfinished:
             self._skip_some()
             return b"", zmq.Frame()
@@ -176,8 +181,8 @@ class Incoming:
         return routing, zmq.Frame()
 
     def drained(self) -> bool:
-        """Return whether nothing is waiting. Ask this after the first message: mostly there is no
-        second one, and this costs a fifth of an attempt to receive it."""
+        """Return whether nothing is waiting. Call this after the first message: usually there is no
+        second one, and this costs a fifth of a receive attempt."""
         return not (self._unfinished or int(self._router.getsockopt(_EVENTS)) & _POLLIN)
 
     def _skip_some(self) -> None:

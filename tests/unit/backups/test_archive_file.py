@@ -143,8 +143,8 @@ def test_other_files_are_refused(data: bytes, text: str) -> None:
 @pytest.mark.parametrize(
     ("meta", "text"),
     [
-        (Meta(size=5), "not made by coordd"),
-        (Meta(size=5, format="coordd-1", rows={"kv": 1}), "does not hold the rows"),
+        (Meta(size=5), "unknown snapshot format"),
+        (Meta(size=5, format="coordd-1", rows={"kv": 1}), "row counts differ"),
         (Meta(size=5, format="coordd-2"), "later version"),
     ],
 )

@@ -141,7 +141,7 @@ def test_a_time_over_which_a_clock_has_jumped_is_refused(
     log.close()
     for number, time in enumerate(unknown):
         (directory := tmp_path / str(number)).mkdir()
-        with pytest.raises(InvalidError, match=r"clock jumped behind index .* name an index"):
+        with pytest.raises(InvalidError, match=r"clock jumped after index .* give an index"):
             value_at(Moment(time=time), file, directory)
 
 

@@ -134,17 +134,17 @@ def test_the_plan_names_hosts_and_commands_in_order(disk: Disk) -> None:
     assert decided.steps[2][1] == "coordctl operator recover s1/3/5 --write"
     assert "add-peer s2 --raft 10.0.0.2:8310 --client 10.0.0.2:8311" in decided.steps[5][1]
     assert "after entry 5 of term 3 is lost" in decided.may_be_lost[0]
-    assert "behind entry 4 may never have been acknowledged" in decided.may_be_lost[2]
+    assert "Entries after 4 may never have been acknowledged" in decided.may_be_lost[2]
 
 
 @pytest.mark.parametrize(
     ("survivors", "text"),
     [
         (("s1/3/5", "s2/3/5"), "a majority is left"),
-        (("s1/3/4",), "as it is now"),
-        (("s2/3/4",), "as it is now"),
+        (("s1/3/4",), "its current position"),
+        (("s2/3/4",), "its current position"),
         (("s1/3/5", "s1/3/5"), "named twice"),
-        (("s1/3/5", "s9/3/5"), "no member"),
+        (("s1/3/5", "s9/3/5"), "not a member"),
     ],
 )
 def test_recovery_is_refused_when_a_new_cluster_is_not_warranted(

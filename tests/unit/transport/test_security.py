@@ -54,7 +54,7 @@ def test_secret_yields_the_same_key_pair_everywhere_and_proves_its_knowledge() -
 
 @pytest.mark.parametrize("text", ["", "secret", "0" * 63, "0" * 65, "g" * 64, "0" * 64 + "\n"])
 def test_a_secret_that_could_be_guessed_is_refused(text: str) -> None:
-    with pytest.raises(ConfigError, match="coordctl keys cluster"):
+    with pytest.raises(ConfigError, match="coordctl keygen cluster"):
         ClusterSecret(text)
 
 
