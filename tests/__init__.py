@@ -1,1 +1,1 @@
-"""The tests, room by room as the product; sim/ and bench/ are programs of their own."""
+"""The tests, grouped by kind; docs/dev/tests.md describes each group."""

@@ -1,4 +1,5 @@
-"""`python -m tests.bench.lock_handoff`: how long a lock takes from its release to the next holder, and how often clients take locks.
+"""`python -m tests.bench.lock_handoff`: how long a lock takes from its release to the next holder, and how
+often clients take locks.
 
 Three servers each. A client takes and gives back a lock of its own in a session, or an etcd lease, that it keeps. Where etcd is
 installed it does the same, in turns, through its lock service.

@@ -1,1 +1,1 @@
-"""Real processes, real sockets, real disks."""
+"""End-to-end tests with real processes, sockets and disks."""

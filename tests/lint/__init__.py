@@ -1,1 +1,1 @@
-"""The source has its shape, and what the pages name exists."""
+"""Checks of the source layout, and of the names and links in the docs."""

@@ -1,1 +1,1 @@
-"""What tests of several rooms need around them: ports, disks, certificates, odd values and a cluster in memory."""
+"""Shared fixtures: ports, disks, certificates, odd values and an in-memory cluster."""

@@ -1,6 +1,7 @@
 """What a cluster of one server answers, by the real replicated state: without consensus, a disk or sockets.
 
-Doubles of a cluster are thin ways to it: `tests/unit/agent/consul/served.py` speaks like `AsyncClient`, `tests/unit/cli/small_cluster.py`
+Doubles of a cluster are thin ways to it: `tests/unit/agent/consul/served.py` speaks like `AsyncClient`,
+`tests/unit/cli/small_cluster.py`
 has real sockets.
 """
 

@@ -1,1 +1,1 @@
-"""Clients that others wrote for Consul."""
+"""Third-party clients and programs for Consul and etcd."""

@@ -1,7 +1,7 @@
-"""Clients that were written for Consul and etcd, unchanged, with coordd: `make clients`, or python -m tests.compat.clients [NAME …].
-Also coordd itself, with the lowest versions of its dependencies, and in containers.
+"""Run third-party clients unchanged against coordd: `make clients`, or `python -m tests.compat.clients [NAME …]`.
 
-Several run beside each other, each in a process of its own: most of their time they wait.
+This also tests coordd with the lowest versions of its dependencies, and in containers. Several suites
+run in parallel processes, since they wait most of the time.
 """
 
 import argparse

@@ -1,7 +1,6 @@
-"""coordd beside a real Consul: both get the same random requests, and every difference between their answers is shown.
+"""Differential tests: coordd and a real Consul get the same random requests, and their responses are compared.
 
-`__main__` starts both and runs an area; an area (`areas/`) makes requests by chance; `side` sends them and makes the answers
-comparable; `accepted` has the differences that are meant, each with its reason; `shorten` finds the fewest requests that show one.
-
-`etcd` does the same with etcd's API beside a real etcd.
+`__main__` starts both and runs one area. An area (`areas/`) generates requests, `side` sends them and
+normalizes the responses, `accepted` lists intended differences with their reasons, and `shorten`
+shrinks a failing sequence. `etcd` does the same against a real etcd.
 """

@@ -1,4 +1,5 @@
-"""`python -m tests.compat.differential.datacenters [--seeds 1..20]`: where two joined clusters answer unlike two datacenters of Consul.
+"""`python -m tests.compat.differential.datacenters [--seeds 1..20]`: where two joined clusters answer unlike
+two datacenters of Consul.
 
 The random requests of the other areas go to `dc1`, and many of them name `dc2`. Shows each difference with the fewest requests that
 lead to it. Ends with 1 if there is one that `accepted.py` does not have, and with 3 if Consul can no longer be had.

@@ -1,4 +1,5 @@
-"""`python -m tests.compat.differential.etcd_users [--seeds 1..20] [--steps 80]`: where users and roles of coordd's etcd API differ from those
+"""`python -m tests.compat.differential.etcd_users [--seeds 1..20] [--steps 80]`: where users and roles of
+coordd's etcd API differ from those
 of a real etcd 3.4.
 
 Both get the same random changes of users and roles. Then access control is on, and each user asks for random ranges of keys: what

@@ -1,4 +1,4 @@
-"""What programs in Go answer: recorded once for random input, and compared with ours at every run.
+"""Golden files: the output of Go programs for random input, compared with coordd's in every run.
 
-`recording.py` makes the records anew. That needs Go; the tests do not.
+`recording.py` regenerates them. That needs Go; the tests do not.
 """

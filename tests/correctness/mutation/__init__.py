@@ -1,9 +1,9 @@
-"""Rules taken out of the product one at a time, and the tests that notice: the proof behind docs/dev/rules.md.
+"""Mutation tests: remove each rule of docs/dev/rules.md from the code, and check that a test fails.
 
-`removals.tsv` has a line for each: the rule's number, the function in which it stands, the piece of its source that is
-exchanged, and the tests that must fail then (`sim/mutation.py` has the form, and exchanges it; no file changes).
-`python -m tests.correctness.mutation [NUMBER…]` tells which tests did not notice. What runs of the simulator notice is in
-`sim/bugs.tsv`.
+Each line of `removals.tsv` has the rule's number, the function, the source fragment to replace, its
+replacement, and the tests that must then fail. `sim/mutation.py` applies it in memory.
+`python -m tests.correctness.mutation [NUMBER…]` reports surviving mutants. The bugs that the
+simulator must find are in `sim/bugs.tsv`.
 """
 
 from pathlib import Path

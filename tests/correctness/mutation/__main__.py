@@ -1,4 +1,4 @@
-"""Take rules out and see who notices. Ends with 1 if some test did not."""
+"""Run the mutation tests. Exit with 1 if a mutant survives."""
 
 import argparse
 import sys

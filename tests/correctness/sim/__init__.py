@@ -1,32 +1,38 @@
-"""The deterministic simulator: one seed, one run, byte for byte.
+"""The deterministic simulator: a seed reproduces a run byte for byte.
 
-    python -m tests.correctness.sim --seeds 1..200 --seconds 20      run seeds; a failing one prints the line that replays it
-    python -m tests.correctness.sim --seeds 7 --trace trace.txt      one run, told in full
-    python -m tests.correctness.sim --seeds 1..50 --standbys         many changes of members, most of them standbys that take a voter's place
-    python -m tests.correctness.sim --seeds 1..50 --locks            clients do little else than take locks; it counts the grants
-    python -m tests.correctness.sim --seeds 1..50 --admit            disks are emptied, and the leader takes their servers in anew
-    python -m tests.correctness.sim --seeds 7 --paranoid             messages as bytes, and all 17 invariants judged again, from scratch
-    python -m tests.correctness.sim.planted [NAME]                   which seed catches each planted bug? Writes planted.tsv
-    python -m tests.correctness.sim.planted --check                  do they still?
+`python -m tests.correctness.sim` takes:
 
-Shipped code that runs in it: core, node, API, proposals, reads, watches, the leader's duties, snapshots, upkeep, and on
-real files state, log store with its high-water file, snapshot store. Virtual: time (`clock`), links (`network`,
-`partitions`), the threads of log writer and helper (`writer`, `helper`), how a disk behaves (`condition`) and what a power
-cut leaves on it (`disk`, `tearing`).
+    --seeds 1..200 --seconds 20    run seeds; a failing one prints the command that replays it
+    --seeds 7 --trace trace.txt    trace one run
+    --seeds 1..50 --standbys       many membership changes, mostly standbys that replace voters
+    --seeds 1..50 --locks          a workload of locks; it counts the grants
+    --seeds 1..50 --admit          disks are wiped, and the leader lets their servers rejoin
+    --seeds 7 --paranoid           encode all messages, and recheck all 17 invariants from scratch
 
-    world        one run: cluster, clients, two phases         virtual/      `server` is the daemon's loop, on virtual time
-    faults       what goes wrong, and when                     membership    the operator
-    clients/     `workload` has their mix, `asking` how they ask, repeat and number
-    judges/      `invariants`: what must hold after each step, by all that the `ledger` has seen
-                 `history`, `linearizability`: what clients were told; `oracle`: what a plain model says of the same log
-                 `witness`: judges a paranoid run again from scratch, after each step by `paranoid`, and in the end by
-                 `afterwards`, `rerun` and `hearsay`
-    summary, trace, run    what is told of a run
-    bugs         bugs to plant, by `mutation`                  planted       what catches them
-    children     runs in processes of their own
+`python -m tests.correctness.sim.planted [NAME]` finds a seed that catches each planted bug, and writes
+planted.tsv; `--check` verifies those seeds.
 
-Disks of a fixed minority, drawn once, may also flip bits, be full or fail; their servers refuse to start, fetch what they
-lost or are replaced, but never forget in silence. Nothing else in the world may notice.
+Production code runs for the core, node, API, proposals, reads, watches, leader duties, snapshots and
+maintenance, and on real files for the state, the log store with its high-water mark, and the snapshot
+store. Simulated are time (`clock`), links (`network`, `partitions`), the background threads (`writer`,
+`helper`), disk behaviour (`condition`), and what a power failure leaves on a disk (`disk`, `tearing`).
 
-Everything random comes from the tree in `chance`; nothing here reads a clock, but to say how fast a run was.
+    world        one run: cluster, clients, two phases
+    virtual/     `server` is the daemon's loop, on virtual time
+    faults       fault injection
+    membership   the operator
+    clients/     `workload` has the mix of operations, `asking` retries and sequence numbers
+    checkers/    `invariants` must hold after each step, given what the `ledger` has seen
+                 `history` and `linearizability` check responses; `oracle` is a model of the same log
+                 `witness` rechecks a paranoid run, by `paranoid` after each step, and by `afterwards`,
+                 `rerun` and `hearsay` at the end
+    summary, trace, run    reports
+    bugs         bugs to plant, by `mutation`
+    planted      the seeds that catch them
+    children     runs in child processes
+
+The disks of a fixed, randomly chosen minority may also flip bits, fill up or fail. Their servers refuse
+to start, resync or are replaced, but never lose data silently, and no client may notice.
+
+All randomness comes from `randomness`. The real clock is read only to report the speed of a run.
 """

@@ -1,4 +1,4 @@
-"""`python -m tests.correctness.sim --seeds A..B --seconds N`: run seeds, print what happened, fail if anything broke or too little did."""
+"""Run seeds of the simulator. Fail if an invariant is violated, or if too little happened."""
 
 import argparse
 import sys

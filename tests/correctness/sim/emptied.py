@@ -1,6 +1,7 @@
 """Disks that are emptied while autopilot's setting `admit` is on, so that the leader takes their servers in anew.
 
-`python -m tests.correctness.sim --admit` has such runs. A disk is lost only while every configuration that may be in force keeps a majority of
+`python -m tests.correctness.sim --admit` has such runs. A disk is lost only while every configuration that
+may be in force keeps a majority of
 others. All that was acknowledged must then survive, whatever else goes wrong.
 """
 

@@ -1,7 +1,8 @@
 """Is every planted bug caught, and by which seed?
 
     python -m tests.correctness.sim.planted [NAME…]      look for the seed that notices each soonest, and write it down
-    python -m tests.correctness.sim.planted --check      begin with what is written down, and look on only for what no longer notices
+    python -m tests.correctness.sim.planted --check      begin with what is written down, and look on only for
+what no longer notices
 
 A bug that nothing notices within its time means that the simulator is blind there: the command ends with 1. Since any change
 of the product changes what a seed does, a check goes on to the next seeds before it gives up, and writes down the one that it

@@ -1,4 +1,5 @@
-"""The planted bugs fit the product, and each is known to be caught; `python -m tests.correctness.sim.planted --check` shows it again."""
+"""The planted bugs fit the product, and each is known to be caught; `python -m tests.correctness.sim.planted
+--check` shows it again."""
 
 import pytest
 

@@ -1,1 +1,1 @@
-"""Real servers on disks that are full, fail, lie, lose their power or turn bits."""
+"""Real servers on disks that fill up, fail, ignore fsync, lose power or flip bits."""

@@ -1,1 +1,1 @@
-"""Groups beside real servers."""
+"""Raft groups on real servers."""

@@ -1,1 +1,1 @@
-"""Locks under real programs and servers that are stopped, cut off and killed."""
+"""Locks with real programs, and servers that are paused, partitioned and killed."""

@@ -1,9 +1,9 @@
-"""Where the parts of coordd meet: each thing that users keep goes through each event that happens to clusters.
+"""The feature matrix: each feature that users rely on goes through each event that happens to clusters.
 
-The things are in `features.py`, the events in `events.py`, and outcomes that differ from what users saw before, but are
-right, in `accepted.py`. All are lines of text, which `steps.py` carries out on real servers and agents.
+The features are in `features.py`, the events in `events.py`, and intended changes of the outcome in
+`accepted.py`. All are lines of text, which `steps.py` runs on real servers and agents.
 
-A new thing or event lands with its row. What a user sees of a thing must not change by itself: indexes and times are
-left out. If a program holds it, `meanwhile` says how that ends, and `free` what the next one types: that makes a second
-row, in which the holder dies during the event.
+A new feature or event needs its row. What a user observes must be stable, so indexes and times are
+omitted. If a program holds the feature, `meanwhile` says how that ends, and `free` what the next user
+types; that adds a second row, in which the holder dies during the event.
 """

@@ -1,12 +1,13 @@
-"""Does each thing that users keep in coordd survive each event that happens to clusters? Real processes tell:
+"""Check on real processes that each feature survives each event that happens to clusters.
 
     python -m tests.e2e.matrix                                         every pair, three at a time: an hour
     python -m tests.e2e.matrix --part 3/40                             a fortieth of them
-    python -m tests.e2e.matrix --thing lease-freed --event imported    one
-    python -m tests.e2e.matrix --event upgraded --old 61c3528b         from that version; left out without one
+    python -m tests.e2e.matrix --thing lease-freed --event imported    one pair
+    python -m tests.e2e.matrix --event upgraded --old 61c3528b         from that version; skipped without one
 
-After the event the user sees what he saw before, or what was typed was refused with the reason, and has changed nothing.
-All else is a fault, unless `accepted.py` names the page that says so. The command ends with 1 if there is one.
+After the event, the user must see the same as before, or the command must have been refused with a
+reason and without effect. Anything else is a failure, unless `accepted.py` names the page that
+documents it. The command exits with 1 if there is a failure.
 """
 
 import argparse

@@ -1,1 +1,1 @@
-"""Real servers found a cluster, move, die and are replaced."""
+"""Real servers bootstrap a cluster, move, die and are replaced."""

@@ -1,1 +1,1 @@
-"""Real agents and their services, in the life of a host."""
+"""Real agents and their services, through the life cycle of a host."""

@@ -1,1 +1,1 @@
-"""The pages on installing and on the move from Consul, typed on hosts with systemd."""
+"""The guides for installing and for moving from Consul, run on hosts with systemd."""

@@ -1,1 +1,1 @@
-"""The web page in a real browser."""
+"""The web UI in a real browser."""

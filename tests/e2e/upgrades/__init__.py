@@ -1,1 +1,1 @@
-"""Data folders, servers and agents of earlier versions, beside this one."""
+"""Data directories, servers and agents of earlier versions, together with this one."""

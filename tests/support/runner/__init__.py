@@ -1,1 +1,1 @@
-"""How tests are chosen and run, what they may skip and leave behind, and the tests of that."""
+"""Test selection, allowed skips and leak detection, with their own tests."""

@@ -1,6 +1,7 @@
 """Who gets through which door: a table made by trying every endpoint and judging every native request with seven kinds of token.
 
-`python -m tests.unit.access.permission_matrix` writes it to `docs/permissions.md`; `test_permission_matrix.py` fails if it is another one by now. What is called
+`python -m tests.unit.access.permission_matrix` writes it to `docs/permissions.md`;
+`test_permission_matrix.py` fails if it is another one by now. What is called
 "some": the caller gets an answer, without what his token may not see.
 """
 

@@ -1,1 +1,1 @@
-"""The agent: its DNS, its checks, its registry, and what it tells the servers."""
+"""Tests of the agent."""

@@ -1,1 +1,1 @@
-"""The gateway, each part with the others played by the test."""
+"""Tests of the gateway, each part with fakes for the others."""

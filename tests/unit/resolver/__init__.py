@@ -1,1 +1,1 @@
-"""Tests of `names`."""
+"""Tests of `resolver`."""

@@ -1,1 +1,1 @@
-"""The server room: its parts by themselves, and together over a real log and state, with peers that a test speaks for."""
+"""Tests of the server: its parts alone, and together over a real log and state with scripted peers."""

@@ -1,1 +1,1 @@
-"""The storage room on real files."""
+"""Tests of `storage`, on real files."""

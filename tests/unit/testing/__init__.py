@@ -1,1 +1,1 @@
-"""What users' own tests are offered."""
+"""Tests of `coordd.testing`, and of the client library against real servers."""

@@ -1,1 +1,1 @@
-"""What their suites import."""
+"""Plugins that the third-party test suites import."""

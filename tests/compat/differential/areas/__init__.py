@@ -1,4 +1,4 @@
-"""What can be asked, by area: each module has `steps(chance, count)`, and may know nothing of the answers."""
+"""Request generators by API area. Each has `steps(chance, count)`, and must not depend on responses."""
 
 import random
 from collections.abc import Callable

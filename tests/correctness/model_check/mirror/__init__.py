@@ -1,1 +1,1 @@
-"""A search through all orders of events while two clusters copy a prefix from each other."""
+"""Model checking of a prefix that two clusters mirror from each other."""

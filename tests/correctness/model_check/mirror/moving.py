@@ -1,6 +1,7 @@
 """A prefix moves to another cluster and back, in a form that can be searched.
 
-The decisions are those of `coordd.state.datacenters.mirror_rules` and `groups.has_taken`. What `coordd.state.groups` does around them is
+The decisions are those of `coordd.state.datacenters.mirror_rules` and `groups.has_taken`. What
+`coordd.state.groups` does around them is
 said here again, in a few lines. Programs write wherever the keys live. Answers and claims may come late.
 """
 

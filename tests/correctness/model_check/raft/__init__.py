@@ -1,1 +1,1 @@
-"""A search through every order of events in a small cluster, with the production core. See docs/guarantees.md."""
+"""Model checking of the production Raft core in a small cluster. See docs/guarantees.md."""

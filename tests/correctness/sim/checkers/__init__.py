@@ -1,1 +1,1 @@
-"""What judges a run: invariants, a plain model, and the order of all answers."""
+"""Checkers of a run: invariants, a sequential model, and linearizability."""

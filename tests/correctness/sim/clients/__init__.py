@@ -1,1 +1,1 @@
-"""What the clients of a simulated cluster do."""
+"""The workload of a simulated cluster."""

@@ -1,1 +1,1 @@
-"""What stands in for the world of a server: time, network, threads and disk."""
+"""The simulated environment of a server: time, network, threads and disk."""

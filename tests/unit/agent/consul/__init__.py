@@ -1,1 +1,1 @@
-"""The agent's HTTP API: asked by programs and libraries that nobody here wrote."""
+"""Tests of Consul's HTTP API, also with third-party libraries."""

@@ -1,1 +1,1 @@
-"""DNS: every answer that a resolver can get, asked with programs and libraries that nobody here wrote."""
+"""Tests of DNS, also with third-party resolvers and libraries."""

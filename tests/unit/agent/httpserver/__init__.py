@@ -1,1 +1,1 @@
-"""Connections to the HTTP API, and what they may bring."""
+"""Tests of the HTTP server."""

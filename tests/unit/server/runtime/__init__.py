@@ -1,1 +1,1 @@
-"""What a server has around it: its memory, its disk's speed and the port for probes."""
+"""Tests of `server.runtime`."""
