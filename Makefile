@@ -26,7 +26,7 @@ check: | .venv/bin/lint-imports
 	PYTHONPATH=coordd:agent:cli .venv/bin/lint-imports --no-cache --no-logo
 
 # Every branch of raft/ and state/, by their own tests alone: what fails here needs a test that would notice its absence.
-# Clusters that chance drives reach a branch without saying what it is for, so they do not count.
+# Randomized cluster tests reach a branch without showing its purpose, so they do not count.
 coverage: | .venv/bin/lint-imports
 	.venv/bin/coverage erase
 	.venv/bin/coverage run -m pytest -q tests/unit/raft tests/correctness/scenarios tests/unit/state \
@@ -34,7 +34,7 @@ coverage: | .venv/bin/lint-imports
 	.venv/bin/coverage combine -q
 	.venv/bin/coverage report
 
-# Programs that others wrote for Consul and etcd; one of them: make clients ARGS=patroni
+# Third-party programs for Consul and etcd; one of them: make clients ARGS=patroni
 clients: | .venv/bin/lint-imports
 	.venv/bin/python -m tests.compat.clients $(ARGS)
 

@@ -1,4 +1,4 @@
-# Alerts for coordd, for Prometheus' `rule_files`. They rest on the two jobs in docs/cluster.md; adapt the limits to your disks.
+# Alerts for coordd, for Prometheus' `rule_files`. They use the two jobs in docs/cluster.md; adapt the limits to your disks.
 groups:
   - name: coordd
     rules:
@@ -8,13 +8,13 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Server {{ $labels.name }} does not answer"
-          description: "See its log; `coordctl operator raft list-peers` shows how the others do."
+          description: "See its log; `coordctl operator raft list-peers` shows the state of the others."
 
       - alert: CoorddServerComesAndGoes
         expr: changes(coordd_up[15m]) >= 4 or resets(coordd_uptime_seconds[15m]) >= 3
         labels: {severity: warning}
         annotations:
-          summary: "Server {{ $labels.name }} ends or is cut off again and again"
+          summary: "Server {{ $labels.name }} repeatedly exits or becomes unreachable"
           description: "See its log, and how often its supervisor has started it."
 
       - alert: CoorddNoFigures
@@ -22,22 +22,22 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Nobody tells how the servers do"
-          description: "No agent is asked for /metrics/servers, or none answers: the other alerts about servers are blind."
+          summary: "No server metrics are available"
+          description: "No agent is scraped for /metrics/servers, or none responds, so the other server alerts can't fire."
 
       - alert: CoorddNoLeader
         expr: count(coordd_up) unless on() count(coordd_info{role="leader"})
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "No server leads: nothing can be written"
+          summary: "The cluster has no leader: writes fail"
           description: "A majority of the servers must run and reach each other."
 
       - alert: CoorddElections
         expr: sum(increase(coordd_elections_won[15m])) > 3
         labels: {severity: warning}
         annotations:
-          summary: "Leadership changes again and again"
+          summary: "The leader changes frequently"
           description: "Slow disks, a busy machine or a bad network: compare coordd_fsync_p99_seconds and coordd_tick_late_max_seconds."
 
       - alert: CoorddSlowWrites
@@ -60,21 +60,21 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Server {{ $labels.name }} has lost its state"
-          description: "It fetches another one from its leader by itself. Look at its disk and memory before that happens again."
+          description: "It resyncs from the leader automatically. Check its disk and memory."
 
       - alert: CoorddStateDamagedAtStart
         expr: coordd_state_damaged_at_start == 1 and coordd_uptime_seconds < 3600
         labels: {severity: warning}
         annotations:
           summary: "Server {{ $labels.name }} was started with a damaged state"
-          description: "It fetches another one from its leader by itself. Look at its disk and memory before that happens again."
+          description: "It resyncs from the leader automatically. Check its disk and memory."
 
       - alert: CoorddRequestsRefused
         expr: rate(coordd_requests_refused[5m]) > 1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Server {{ $labels.name }} refuses requests for want of room"
+          summary: "Server {{ $labels.name }} refuses requests because it is overloaded"
 
       - alert: CoorddDiskFull
         expr: coordd_disk_full == 1
@@ -102,14 +102,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The clock of server {{ $labels.name }} is {{ $value | humanizeDuration }} away from the others'"
-          description: "Look at its time synchronization. Tokens and certificates are judged by it."
+          description: "Check its time synchronization. The expiry of tokens and certificates depends on it."
 
       - alert: CoorddOldData
         expr: coordd_entries_forgotten > 0 and coordd_uptime_seconds < 3600
         labels: {severity: warning}
         annotations:
           summary: "Server {{ $labels.name }} was started without {{ $value }} entries that it had acknowledged"
-          description: "Its folder is an older copy, or its disk has lost them. The leader has given them back: see docs/repair.md, Damaged files."
+          description: "Its data directory is an older copy, or its disk lost them. The leader has resent them: see docs/repair.md, Damaged files."
 
       - alert: CoorddDatacenterCutOff
         expr: count by (lost_datacenters) (coordd_info{lost_datacenters!=""})
@@ -117,21 +117,21 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.lost_datacenters }} can't be reached by {{ $value }} of the servers here"
-          description: "`coordctl datacenter list` says why. Everything local goes on: see docs/datacenters.md."
+          description: "`coordctl datacenter list` says why. Local requests are unaffected: see docs/datacenters.md."
 
       - alert: CoorddDatacenterSlow
         expr: max(coordd_datacenter_round_trip_seconds) > 1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The line to another datacenter takes {{ $value | humanizeDuration }}"
+          summary: "The round trip to another datacenter takes {{ $value | humanizeDuration }}"
 
       - alert: CoorddDatacenterRefused
         expr: rate(coordd_datacenter_refused[5m]) > 1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Server {{ $labels.name }} can't pass requests on to another datacenter"
+          summary: "Server {{ $labels.name }} can't forward requests to another datacenter"
           description: "There is no path, or there are too many: `coordctl datacenter list` shows it."
 
       - alert: CoorddGroupCutOff
@@ -147,16 +147,16 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "Copying fails or waits for you for {{ $value }} prefixes"
-          description: "`coordctl kv copies` shows which and why: see docs/datacenters.md."
+          summary: "Mirroring fails or needs confirmation for {{ $value }} prefixes"
+          description: "`coordctl kv mirrors` shows which and why: see docs/datacenters.md."
 
       - alert: CoorddCopyBehind
         expr: max(coordd_copy_behind_seconds) > 60 unless on() max(coordd_datacenters_cut) > 0
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "Keys copied from another datacenter are {{ $value | humanizeDuration }} old"
-          description: "`coordctl kv copies` shows which: see docs/datacenters.md."
+          summary: "Keys mirrored from another datacenter are {{ $value | humanizeDuration }} old"
+          description: "`coordctl kv mirrors` shows which: see docs/datacenters.md."
 
       - alert: CoorddAgentCutOff
         expr: coordd_agent_servers_connected == 0
@@ -164,11 +164,11 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The agent {{ $labels.instance }} reaches no server"
-          description: "Its services turn critical for others; it goes on answering from its cache."
+          description: "Its services turn critical for others; it keeps answering from its cache."
 
       - alert: CoorddCertificateExpires
         expr: coordd_agent_certificate_expires_seconds < 30 * 86400
         labels: {severity: warning}
         annotations:
           summary: "A certificate for HTTPS of the agent {{ $labels.instance }} expires in less than 30 days"
-          description: "Put another one in its place, and send SIGHUP to the agent. After that day clients are refused, or refuse it."
+          description: "Replace it, and send SIGHUP to the agent. TLS handshakes fail once it has expired."

@@ -8,7 +8,7 @@ x-coordd: &coordd
   build: {context: ../.., dockerfile: configs/containers/Containerfile}
   read_only: true
   restart: unless-stopped
-  # The service `secret` draws the secret once. Whoever starts sooner waits for it.
+  # The service `secret` generates the secret once. Containers that start earlier wait for it.
   entrypoint: [sh, -c, 'until [ -s /secret/cluster ]; do sleep 0.1; done; exec "$$@"', sh]
 
 x-server: &server

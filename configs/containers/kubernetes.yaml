@@ -10,7 +10,7 @@ kind: Service
 metadata: {name: coordd}
 spec:
   clusterIP: None
-  publishNotReadyAddresses: true # no server is ready before all have met
+  publishNotReadyAddresses: true # no server is ready before all have found each other
   selector: {app: coordd}
   ports:
     - {name: raft, port: 8310}
@@ -50,7 +50,7 @@ spec:
       enableServiceLinks: false
       terminationGracePeriodSeconds: 30
       securityContext: {runAsNonRoot: true, runAsUser: 8310, runAsGroup: 8310, fsGroup: 8310, fsGroupChangePolicy: OnRootMismatch, seccompProfile: {type: RuntimeDefault}}
-      # One server on each of three nodes, also after a drain. Where only two nodes may run servers, say ScheduleAnyway.
+      # One server on each of three nodes, even after a drain. Where only two nodes may run servers, use ScheduleAnyway.
       topologySpreadConstraints:
         - {maxSkew: 1, topologyKey: kubernetes.io/hostname, whenUnsatisfiable: DoNotSchedule, labelSelector: {matchLabels: {app: coordd}}}
       containers:
@@ -81,7 +81,7 @@ spec:
     - metadata: {name: data}
       spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 4Gi}}}
 ---
-# What pods ask: the agent of their own node.
+# The service for pods: the agent of their own node.
 apiVersion: v1
 kind: Service
 metadata: {name: coordd-agent}
@@ -93,7 +93,7 @@ spec:
     - {name: dns, port: 53, targetPort: dns, protocol: UDP}
     - {name: dns-tcp, port: 53, targetPort: dns-tcp}
 ---
-# What the cluster's own DNS asks: any agent, because its pods may run where none is.
+# The service for the cluster's DNS: any agent, because its pods may run on a node without one.
 apiVersion: v1
 kind: Service
 metadata: {name: coordd-dns}
@@ -116,7 +116,7 @@ spec:
       tolerations: [{operator: Exists, effect: NoSchedule}] # also on nodes of the control plane
       securityContext: {runAsNonRoot: true, runAsUser: 8310, runAsGroup: 8310, fsGroup: 8310, seccompProfile: {type: RuntimeDefault}}
       initContainers:
-        - name: own-data # a folder of the node belongs to root
+        - name: own-data # a directory of the node belongs to root
           image: coordd
           command: [sh, -c, "chown 8310:8310 /data && chmod 700 /data"]
           securityContext:
@@ -130,7 +130,7 @@ spec:
             - {name: COORDD_AGENT_NODE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
             - {name: COORDD_AGENT_JOIN, value: "coordd-0.coordd,coordd-1.coordd,coordd-2.coordd"}
             - {name: COORDD_AGENT_SECRET_FILE, value: /secret/cluster}
-            # The names by which pods of other namespaces ask.
+            # The host names that pods of other namespaces use.
             - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
             - {name: COORDD_AGENT_HTTP_HOSTS, value: "coordd-agent.$(NAMESPACE),coordd-agent.$(NAMESPACE).svc,coordd-agent.$(NAMESPACE).svc.cluster.local"}
           ports:
@@ -138,7 +138,7 @@ spec:
             - {name: dns, containerPort: 8600, protocol: UDP}
             - {name: dns-tcp, containerPort: 8600}
           livenessProbe: {tcpSocket: {port: http}, periodSeconds: 10, failureThreshold: 6}
-          # Once the cluster has taken it in, and from then on also while no server can be reached.
+          # Ready once the node is registered, and from then on even while no server is reachable.
           readinessProbe: {httpGet: {path: /v1/coordd/ready, port: http}, periodSeconds: 5, timeoutSeconds: 2}
           securityContext: {readOnlyRootFilesystem: true, allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
           resources:
