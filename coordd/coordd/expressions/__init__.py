@@ -1,1 +1,1 @@
-"""What users write to select things: filters in Consul's language, and regular expressions."""
+"""User-supplied expressions: Consul's filter language and Go regular expressions."""

@@ -1,4 +1,5 @@
-"""The parser of `filters.py`, which few processes need: loading it takes 0.1 s."""
+"""The parser for `filters.py`. It is imported lazily, because loading takes 0.1 s and few processes
+need it."""
 
 import re
 from collections.abc import Callable, Mapping
@@ -14,7 +15,7 @@ from coordd.expressions.schema import MAX_DEPTH, Flag, Items, Leaf, Map, Number,
 _ESCAPED = re.compile(
     r"""([^\\]|\\([abfnrtv\\"]|x[0-9a-fA-F]{2}|[0-3][0-7]{2}|u[0-9a-fA-F]{4}|U[0-9a-fA-F]{8}))*+""", re.DOTALL
 )
-"""A text with the escapes that Go knows. Python would accept others too."""
+"""Matches a string that uses only Go's escapes. Python would accept others too."""
 
 _GRAMMAR = r"""
 ?start: any
@@ -40,15 +41,15 @@ TEXT: /"(\\.|[^"\\])*"|`[^`]*`/
 class _Part(NamedTuple):
     depth: int
     make: Callable[[Shape], Test]
-    """Returns the test for one kind of item."""
+    """Builds the predicate for a shape."""
 
 
 class _FilterError(Exception):
-    """The expression has no valid meaning."""
+    """The expression parses, but is semantically invalid."""
 
 
 def parse(expression: str, shape: Shape) -> Test:
-    """Return the test for an expression. Raises: InvalidError."""
+    """Compile an expression to a predicate. Raises: InvalidError."""
     try:
         part: Any = _PARSER.parse(expression)
         test: Test = part.make(shape)
@@ -63,8 +64,8 @@ def parse(expression: str, shape: Shape) -> Test:
 
 def _where(error: UnexpectedInput, expression: str) -> str:
     ended = isinstance(error, UnexpectedToken) and error.token.type == "$END"
-    told: Any = error.pos_in_stream  # lark declares this as None
-    at = len(expression) if ended or told is None else told
+    position: Any = error.pos_in_stream  # lark declares this as None
+    at = len(expression) if ended or position is None else position
     line = expression.count("\n", 0, at) + 1
     column = at - expression.rfind("\n", 0, at)
     return f"{line}:{column} ({at}): no match found"
@@ -75,8 +76,8 @@ def _where(error: UnexpectedInput, expression: str) -> str:
 
 @v_args(inline=True)
 class _Builder(Transformer[Any, Any]):
-    """Turns rules of the grammar into tests. The parser calls it for each rule as soon as that is
-    complete, so a deep expression needs no deep recursion."""
+    """Turns grammar rules into predicates. The parser calls it as it reduces each rule, so deep
+    expressions need no deep recursion."""
 
     def any(self, *parts: _Part) -> _Part:
         return _joined(parts, any)
@@ -156,7 +157,7 @@ def _matching(selector: tuple[str, ...], verb: str, value: str, *, negative: boo
 
 
 def _reach(match: _Match, shape: Shape, names: tuple[str, ...]) -> Test:
-    """Return the test of the field to which `names` lead. Raises: _FilterError."""
+    """Return the predicate for the field at the path `names`. Raises: _FilterError."""
     if not names:
         return _leaf(match, shape)
     name, rest = names[0], names[1:]
@@ -191,19 +192,19 @@ def _leaf(match: _Match, shape: Shape) -> Test:
 
 
 def _same_text(value: str) -> Test:
-    return lambda found: (found or "") == value
+    return lambda actual: (actual or "") == value
 
 
 def _part_of(value: str) -> Test:
-    return lambda found: value in (found or "")
+    return lambda actual: value in (actual or "")
 
 
 def _one_of(value: str) -> Test:
-    return lambda found: value in (found or ())
+    return lambda actual: value in (actual or ())
 
 
 def _is_empty(value: str) -> Test:
-    return lambda found: not found
+    return lambda actual: not actual
 
 
 def _same_number(value: str) -> Test:
@@ -213,14 +214,14 @@ def _same_number(value: str) -> Test:
         raise ValueError(f'strconv.ParseInt: parsing "{value}": invalid syntax') from error
     if not -(1 << 63) <= number < 1 << 63:
         raise ValueError(f'strconv.ParseInt: parsing "{value}": value out of range')
-    return lambda found: (found or 0) == number
+    return lambda actual: (actual or 0) == number
 
 
 def _same_flag(value: str) -> Test:
     flag = {"1": True, "t": True, "true": True, "0": False, "f": False, "false": False}.get(value.lower())
     if flag is None:
         raise ValueError(f'strconv.ParseBool: parsing "{value}": invalid syntax')
-    return lambda found: bool(found) is flag
+    return lambda actual: bool(actual) is flag
 
 
 def _pattern(value: str) -> Test:
@@ -228,7 +229,7 @@ def _pattern(value: str) -> Test:
         pattern = compile_pattern(value)
     except InvalidError as error:
         raise _FilterError(f'Failed to compile regular expression "{value}": {error.text}') from error
-    return lambda found: pattern.matches(found or "")
+    return lambda actual: pattern.matches(actual or "")
 
 
 _LEAVES: dict[tuple[Any, str], Callable[[str], Test]] = {

@@ -20,7 +20,7 @@ from coordd.errors import InvalidError
 MAX_DEPTH = 32
 """How deeply groups may be nested."""
 _MAX_SIZE = 4096
-"""Number of parts, each counted as often as it is repeated."""
+"""Maximum number of atoms, with counted repetitions expanded."""
 _MAX_REPEAT = 1000
 _LAST = 0x10FFFF
 
@@ -64,14 +64,15 @@ _EDGE = f"(?-i:(?<={_WORD})(?!{_WORD})|(?<!{_WORD})(?={_WORD}))"
 _NO_EDGE = f"(?-i:(?<={_WORD})(?={_WORD})|(?<!{_WORD})(?!{_WORD}))"
 _PLACES = {"A": r"(?:\A)", "z": r"(?:\Z)", "Z": r"(?:\Z)", "b": _EDGE, "B": _NO_EDGE}
 _SIGNS = {".": ("s", r"[\s\S]", r"[^\n]"), "^": ("m", "(?m:^)", r"(?:\A)"), "$": ("m", "(?m:$)", r"(?:\Z)")}
-"""For each sign: a flag, and what the sign means with it and without it."""
+"""For each metacharacter: the flag that affects it, and its translation with and without that
+flag."""
 _CONTROLS = {"a": 7, "f": 12, "t": 9, "n": 10, "r": 13, "v": 11}
 
 _GROUP = re.compile(
     r"\(\?(?:(?P<look><?[=!])|P?<(?P<name>\w+)>|(?P<on>[imsU]*)(?:-(?P<off>[imsU]+))?(?P<end>[:)]))", re.ASCII
 )
 _NO_GROUP = re.compile(r"\(\?(?:P?<[^>]*>?|[imsU-]*.?)", re.DOTALL)
-"""The part that errors show if Go does not know a group."""
+"""Matches the text to quote in the error for an unsupported group."""
 _COUNT = re.compile(r"\{(\d{1,9})(?:(,)(\d{0,9}))?\}", re.ASCII)
 _NUMBER = re.compile(r"\\(?:x\{([0-9A-Fa-f]+)\}|x([0-9A-Fa-f]{2})|(0[0-7]{0,2}|[1-7][0-7]{1,2}))")
 _PROPERTY = re.compile(r"\\[pP](?:\{\^?\w+\}|[A-Z])", re.ASCII)
@@ -88,7 +89,7 @@ class _Open(NamedTuple):
 
 
 def translate(text: str) -> str:
-    """Return the same expression for `regex`. Raises: InvalidError with Go's text."""
+    """Translate a Go expression for `regex`. Raises: InvalidError with Go's message."""
     return "".join(_Translation(text).parts())
 
 
@@ -103,18 +104,18 @@ class _Translation:
         self._flags: frozenset[str] = frozenset()
         self._groups: list[_Open] = []
         self._captures: list[str] = []
-        """Numbers of the groups to which references are possible."""
+        """Numbers of the groups that backreferences may use."""
         self._size = 0
-        """Size of the present group so far, without its last part."""
+        """Size of the current group so far, excluding its last part."""
         self._last = 0
         """Size of the last part."""
 
     def parts(self) -> Iterator[str]:
         repeated = ""
-        """The repetition that the last part has."""
+        """The repetition operator on the last part, if any."""
         while self._at < len(self._text):
-            begin, sign = self._at, self._text[self._at]
-            if sign in "*+?" or (sign == "{" and _COUNT.match(self._text, begin)):
+            begin, char = self._at, self._text[self._at]
+            if char in "*+?" or (char == "{" and _COUNT.match(self._text, begin)):
                 part = self._repetition()
                 written = self._text[begin : self._at]
                 if repeated:
@@ -125,15 +126,15 @@ class _Translation:
                 yield part
                 continue
             repeated = ""
-            if sign == "(":
+            if char == "(":
                 yield self._open()
-            elif sign == ")":
+            elif char == ")":
                 yield self._close()
             elif self._text.startswith("\\Q", begin):
                 yield from self._quoted()
             else:
                 self._add(1)
-                yield self._part(sign)
+                yield self._part(char)
         if self._groups:
             raise _fault("missing closing )", self._text)
 
@@ -141,46 +142,46 @@ class _Translation:
         self._size, self._last = self._size + self._last, size
 
     def _require_small(self, repetition: str) -> None:
-        if sum(one.size for one in self._groups) + self._size + self._last > _MAX_SIZE:
+        if sum(group.size for group in self._groups) + self._size + self._last > _MAX_SIZE:
             raise _fault("invalid repeat count", repetition)
 
     def _repetition(self) -> str:
-        """Translate `*`, `{2,3}` and the like, with a `?` behind it for as little as possible."""
+        """Translate `*`, `{2,3}` and the like, including a trailing `?` for non-greedy matching."""
         text, begin = self._text, self._at
-        found = _COUNT.match(text, begin)
-        self._at = found.end() if found else begin + 1
-        sign = text[begin : self._at]
-        if found is not None:
-            minimum, maximum = int(found[1]), int(found[3] or found[1])
+        count = _COUNT.match(text, begin)
+        self._at = count.end() if count else begin + 1
+        operator = text[begin : self._at]
+        if count is not None:
+            minimum, maximum = int(count[1]), int(count[3] or count[1])
             if max(minimum, maximum) > _MAX_REPEAT or maximum < minimum:
-                raise _fault("invalid repeat count", sign)
+                raise _fault("invalid repeat count", operator)
             self._last *= max(1, maximum)
-            self._require_small(sign)
+            self._require_small(operator)
         is_lazy = text.startswith("?", self._at)
         self._at += is_lazy
-        return sign + "?" * (is_lazy != ("U" in self._flags))
+        return operator + "?" * (is_lazy != ("U" in self._flags))
 
     def _open(self) -> str:
-        found, flags = None, self._flags
+        match, flags = None, self._flags
         if self._text.startswith("(?", self._at):
-            found = _GROUP.match(self._text, self._at)
-            if found is None:
+            match = _GROUP.match(self._text, self._at)
+            if match is None:
                 shown = _NO_GROUP.match(self._text, self._at)
                 raise _fault("invalid or unsupported Perl syntax", shown[0] if shown else "(?")
-            flags = (flags | set(found["on"] or "")) - set(found["off"] or "")
-            if found["end"] == ")":  # the flags apply to the rest of this group
-                self._at, self._flags = found.end(), flags
+            flags = (flags | set(match["on"] or "")) - set(match["off"] or "")
+            if match["end"] == ")":  # the flags apply to the rest of this group
+                self._at, self._flags = match.end(), flags
                 return ""
-        self._at = found.end() if found else self._at + 1
+        self._at = match.end() if match else self._at + 1
         self._groups.append(_Open(self._flags, self._size + self._last))
         if len(self._groups) >= MAX_DEPTH:
             raise InvalidError("error parsing regexp: expression nests too deeply")
         self._flags, self._size, self._last = flags, 0, 0
-        if found is None or found["name"]:
+        if match is None or match["name"]:
             self._captures.append(str(len(self._captures) + 1))
-        if found is None:
+        if match is None:
             return "("
-        return f"(?P<{found['name']}>" if found["name"] else f"(?{found['look'] or ':'}"
+        return f"(?P<{match['name']}>" if match["name"] else f"(?{match['look'] or ':'}"
 
     def _close(self) -> str:
         if not self._groups:
@@ -193,16 +194,16 @@ class _Translation:
     def _quoted(self) -> Iterator[str]:
         """Translate the text from `\\Q` to `\\E`, or to the end."""
         end = self._text.find("\\E", self._at)
-        for sign in self._text[self._at + 2 : end if end >= 0 else None]:
+        for char in self._text[self._at + 2 : end if end >= 0 else None]:
             self._add(1)
-            yield self._folded(_character(ord(sign)))
+            yield self._folded(_character(ord(char)))
         self._at = end + 2 if end >= 0 else len(self._text)
 
     def _folded(self, part: str) -> str:
         return f"(?i:{part})" if "i" in self._flags else part
 
     def _part(self, sign: str) -> str:
-        """Translate something that stands for one character or one place."""
+        """Translate an atom that matches one character, or an anchor."""
         if sign == "[":
             return self._folded(self._class())
         if sign == "\\":
@@ -217,29 +218,29 @@ class _Translation:
         return self._folded(_character(ord(sign)))
 
     def _escape(self) -> str:
-        sign = self._text[self._at + 1 : self._at + 2]
-        if sign in _PLACES:
+        char = self._text[self._at + 1 : self._at + 2]
+        if char in _PLACES:
             self._at += 2
-            return _PLACES[sign]
-        if sign in self._captures and not _NUMBER.match(self._text, self._at):
+            return _PLACES[char]
+        if char in self._captures and not _NUMBER.match(self._text, self._at):
             self._at += 2
-            return f"(?:\\{sign})"
-        found = self._set()
-        if found is None:
+            return f"(?:\\{char})"
+        members = self._set()
+        if members is None:
             return self._folded(_character(self._single()))
-        return self._folded(f"[{found}]")
+        return self._folded(f"[{members}]")
 
     def _set(self) -> str | None:
         r"""Translate `\d`, `\pL` and the like to the content of brackets, or return None."""
         text, begin = self._text, self._at
-        sign = text[begin + 1 : begin + 2]
-        if text[begin] != "\\" or not sign:
+        char = text[begin + 1 : begin + 2]
+        if text[begin] != "\\" or not char:
             return None
-        if sign.lower() in _PERL:
+        if char.lower() in _PERL:
             self._at += 2
-            ranges = _PERL[sign.lower()]
-            return _written(ranges if sign.islower() else _others(ranges))
-        if sign in "pP":
+            ranges = _PERL[char.lower()]
+            return _written(ranges if char.islower() else _others(ranges))
+        if char in "pP":
             named = _PROPERTY.match(text, begin)
             if named is None:
                 raise _fault("invalid character class range", text[begin : begin + 3])
@@ -253,17 +254,17 @@ class _Translation:
         if text[begin] != "\\":
             self._at += 1
             return ord(text[begin])
-        sign = text[begin + 1 : begin + 2]
-        if not sign:
+        char = text[begin + 1 : begin + 2]
+        if not char:
             raise _fault("trailing backslash at end of expression", "")
         if number := _NUMBER.match(text, begin):
             self._at = number.end()
-            found = int(number[3], 8) if number[3] else int(number[1] or number[2], 16)
-            if found <= _LAST:
-                return found
-        elif sign in _CONTROLS or (sign.isascii() and not sign.isalnum()):
+            code = int(number[3], 8) if number[3] else int(number[1] or number[2], 16)
+            if code <= _LAST:
+                return code
+        elif char in _CONTROLS or (char.isascii() and not char.isalnum()):
             self._at += 2
-            return _CONTROLS.get(sign, ord(sign))
+            return _CONTROLS.get(char, ord(char))
         raise _fault("invalid escape sequence", text[begin : begin + 2])
 
     def _class(self) -> str:
@@ -281,8 +282,8 @@ class _Translation:
                 ranges = _CLASSES[named[2]]
                 parts.append(_written(_others(ranges) if named[1] else ranges))
             else:
-                found = self._set()
-                parts.append(_written((self._range(begin),)) if found is None else found)
+                members = self._set()
+                parts.append(_written((self._range(begin),)) if members is None else members)
         self._at += 1
         return f"[{'^' * negated}{''.join(parts)}]"
 
@@ -301,10 +302,10 @@ class _Translation:
 
 
 def _character(code: int) -> str:
-    sign = chr(code)
-    return sign if sign.isalnum() and sign.isascii() else f"\\x{code:02x}" if code < 256 else f"\\U{code:08x}"
+    char = chr(code)
+    return char if char.isalnum() and char.isascii() else f"\\x{code:02x}" if code < 256 else f"\\U{code:08x}"
 
 
 def _written(ranges: _Ranges) -> str:
-    """Return the ranges as the content of brackets."""
+    """Format ranges as the inside of a character class."""
     return "".join(_character(low) if low == high else f"{_character(low)}-{_character(high)}" for low, high in ranges)

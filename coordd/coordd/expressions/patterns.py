@@ -1,5 +1,5 @@
-"""Regular expressions from users, in Go's syntax (`pattern_syntax.py`), with limits of size and
-time: a server has only one event loop, and an unlucky one can take for ever."""
+"""User-supplied regular expressions in Go's syntax (`pattern_syntax.py`). Size and time are
+limited, because catastrophic backtracking would block the server's only event loop."""
 
 import re
 import time
@@ -13,7 +13,7 @@ from coordd.errors import InvalidError
 from coordd.expressions.pattern_syntax import translate
 
 MAX_SECONDS = 0.01
-"""Processor time of this thread for one search. Matching a name takes microseconds."""
+"""CPU time limit for one search, measured per thread. Matching a name takes microseconds."""
 MAX_LENGTH = 1024
 _REFERENCE = re.compile(r"\$(?:\$|(\w+)|\{(\w+)\})")
 _SLOW = "the regular expression takes too long: write it without nested repetitions"
@@ -31,12 +31,12 @@ class Pattern:
             raise InvalidError(f"error parsing regexp: {error.msg}: `{text}`") from error
 
         self._is_slow = False
-        """Whether a search was given up once. The pattern is not tried again then."""
+        """Whether a search has timed out. The pattern is then never run again."""
 
     def groups(self, text: str) -> tuple[str, ...]:
         """Return the first match and its groups, or (). Raises: InvalidError if it takes too long."""
-        found = self._search(text)
-        return (found[0], *(group or "" for group in found.groups())) if found is not None else ()
+        match = self._search(text)
+        return (match[0], *(group or "" for group in match.groups())) if match is not None else ()
 
     def matches(self, text: str) -> bool:
         """Return whether the expression matches anywhere in the text. Raises: InvalidError if it
@@ -44,26 +44,26 @@ class Pattern:
         return bool(self.groups(text))
 
     def replace(self, new: str, text: str) -> str:
-        """Replace all matches by `new`. In it `$1`, `${1}` and `${name}` stand for groups, and `$$`
-        for a dollar sign. Raises: InvalidError if it takes too long."""
+        """Replace all matches with `new`, in which `$1`, `${1}` and `${name}` refer to groups and
+        `$$` is a dollar sign. Raises: InvalidError on timeout."""
         parts: list[str] = []
         end = 0
-        for found in self._each(text):
-            parts += text[end : found.start()], _REFERENCE.sub(partial(_referred, found), new)
-            end = found.end()
+        for match in self._each(text):
+            parts += text[end : match.start()], _REFERENCE.sub(partial(_referred, match), new)
+            end = match.end()
         return "".join(parts) + text[end:]
 
     def find_all(self, text: str) -> list[str]:
         """Return all matches, which don't overlap. Raises: InvalidError if it takes too long."""
-        return [found[0] for found in self._each(text)]
+        return [match[0] for match in self._each(text)]
 
     def _each(self, text: str) -> Iterator[regex.Match[str]]:
         end = at = 0
-        while at <= len(text) and (found := self._search(text, at)) is not None:
-            if found.end() > end or not found.end():  # Go ignores an empty match directly after another match
-                yield found
-                end = found.end()
-            at = max(found.end(), at + 1)
+        while at <= len(text) and (match := self._search(text, at)) is not None:
+            if match.end() > end or not match.end():  # Go ignores an empty match directly after another match
+                yield match
+                end = match.end()
+            at = max(match.end(), at + 1)
 
     def _search(self, text: str, at: int = 0) -> regex.Match[str] | None:
         if self._is_slow:
@@ -72,7 +72,7 @@ class Pattern:
         while True:
             try:
                 return self._compiled.search(text, at, timeout=self._max_seconds)
-            except TimeoutError as error:  # `regex` counts the time of all threads, so only this thread's decides
+            except TimeoutError as error:  # `regex` counts the CPU time of all threads, but only this thread's matters
                 if time.thread_time() - began >= self._max_seconds:
                     self._is_slow = True
                     raise InvalidError(_SLOW) from error
@@ -88,7 +88,7 @@ def _referred(found: regex.Match[str], reference: re.Match[str]) -> str:
 
 
 def compile_pattern(text: str, max_seconds: float = MAX_SECONDS) -> Pattern:
-    """Return the pattern of an expression. Results are cached. Raises: InvalidError."""
+    """Compile an expression, with caching. Raises: InvalidError."""
     known = _known(text, max_seconds)
     if isinstance(known, str):
         raise InvalidError(known)
@@ -97,7 +97,7 @@ def compile_pattern(text: str, max_seconds: float = MAX_SECONDS) -> Pattern:
 
 @lru_cache(maxsize=1024)
 def _known(text: str, max_seconds: float) -> Pattern | str:
-    """Return the pattern, or the reason why it is refused, from a cache."""
+    """Return the pattern, or the error message if it is invalid."""
     try:
         return Pattern(text, max_seconds)
     except InvalidError as error:

@@ -1,5 +1,5 @@
-"""Describes the *shape* of the items that an expression can be about, such as
-`{"Name": Text, "Tags": Texts, "Meta": Map(Text), "Checks": Items({"Status": Text})}`."""
+"""The *shape* (schema) of the items that a filter applies to, such as `{"Name": Text, "Tags":
+Strings, "Meta": Map(Text), "Checks": Items({"Status": Text})}`."""
 
 from collections.abc import Callable, Mapping
 from enum import Enum
@@ -13,7 +13,7 @@ class Leaf(Enum):
     TEXT = "text"
     NUMBER = "number"
     FLAG = "flag"
-    TEXTS = "list of texts"
+    TEXTS = "list of strings"
 
 
 Text: Final = Leaf.TEXT

@@ -1,1 +1,2 @@
-"""A program and its surroundings: child processes, the log, files, the service manager, memory."""
+"""Operating system integration: child processes, logging, files, the service manager and
+cgroups."""

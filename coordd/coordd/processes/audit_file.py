@@ -1,13 +1,12 @@
-"""Writes the audit log of a server or agent: JSON lines, appended to a file by a thread of its own.
-It never blocks or ends the program.
+"""The audit log of a server or agent: JSON lines, appended by a background thread. Writing never
+blocks or crashes the program.
 
-The file is rotated by size: `audit.log`, `audit.log.1`, … A link stays a link, and the files that
-it leads to are rotated. A device or pipe is written to for ever, and a mounted file is copied and
-then emptied. If somebody else has moved the file away, a new one is begun.
+The file is rotated by size: `audit.log`, `audit.log.1`, … For a symlink, the target is rotated. A
+device or pipe is never rotated, and a bind-mounted file is copied and then truncated. If another
+program moves the file away, a new file is created.
 
-If the disk is full, or lines come faster than they can be written, lines are lost. The next line
-that can be written tells how many. Nothing is synced, so the last seconds may be missing after a
-power failure.
+Lines are dropped if the disk is full or the writer falls behind. The next line written reports how
+many. There is no fsync, so a power failure may lose the last few seconds.
 """
 
 import atexit
@@ -31,7 +30,7 @@ from coordd.settings.config import setting, table
 _MIB = 1024 * 1024
 MAX_WAITING_BYTES = 4 * 1024 * 1024
 RETRY_SECONDS = 1.0
-"""Pause between two attempts to write the number of lost lines, if no other line comes."""
+"""Interval between attempts to write the count of dropped lines while no new line arrives."""
 _CLOSE_SECONDS = 2.0
 
 _encode = msgspec.json.Encoder().encode
@@ -42,16 +41,16 @@ class AuditSettings:
     """[audit]: who changed what, and who was denied what, as JSON lines."""
 
     file: Path | None = setting(
-        "where the lines go; off if left out; on a full disk lines are lost, and their number is the next line",
+        "path of the audit log; disabled if unset; on a full disk lines are dropped, and their count is logged",
         default=None,
     )
-    reads: bool = setting("write down reads that were answered, too", default=False)
-    max_mib: int = setting("size at which a new file is begun", default=64, unit="MiB", minimum=1, maximum=65_536)
-    files: int = setting("old files that are kept", default=8, unit="files", minimum=0, maximum=1_000)
+    reads: bool = setting("also log successful reads", default=False)
+    max_mib: int = setting("size at which the file is rotated", default=64, unit="MiB", minimum=1, maximum=65_536)
+    files: int = setting("number of rotated files to keep", default=8, unit="files", minimum=0, maximum=1_000)
 
 
 def json_line(fields: dict[str, Any]) -> bytes:
-    """Return a line with these fields and the present time."""
+    """Encode these fields and the current time as one JSON line."""
     now = datetime.now(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
     return _encode({"time": now, **fields}) + b"\n"
 
@@ -69,18 +68,18 @@ def require_writable(settings: AuditSettings) -> None:
     """Check that `open_audit` would succeed, without creating the file. Raises: ConfigError."""
     if settings.file is None:
         return
-    there = settings.file
+    target = settings.file
     try:
-        fault = "is a folder" if stat.S_ISDIR(there.stat().st_mode) else ""
+        problem = "is a directory" if stat.S_ISDIR(target.stat().st_mode) else ""
     except FileNotFoundError:
-        there = there.resolve().parent if os.path.islink(there) else there.parent
-        fault = "" if exists(there) else "does not exist"
+        target = target.resolve().parent if os.path.islink(target) else target.parent
+        problem = "" if exists(target) else "does not exist"
     except OSError as error:
-        raise ConfigError(f"audit.file {there} can't be written: {error.strerror}") from error
-    if not fault and not os.access(there, os.W_OK):
-        fault = "may not be written to"
-    if fault:
-        raise ConfigError(f"audit.file {settings.file} can't be written: {there} {fault}")
+        raise ConfigError(f"audit.file {target} can't be written: {error.strerror}") from error
+    if not problem and not os.access(target, os.W_OK):
+        problem = "is not writable"
+    if problem:
+        raise ConfigError(f"audit.file {settings.file} can't be written: {target} {problem}")
 
 
 class AuditFile:
@@ -137,7 +136,7 @@ class AuditFile:
             self._lost += count
 
     def _append(self, lines: bytes) -> bool:
-        """Append all of these lines or none. Returns whether that worked."""
+        """Append all of these lines or none, and return whether they were written."""
         try:
             self._rotate(len(lines))
             size = os.fstat(self._descriptor).st_size
@@ -149,26 +148,28 @@ class AuditFile:
         return False
 
     def _rotate(self, size: int) -> None:
-        """Begin a new file if this one would become too large, or was moved away. Raises: OSError."""
+        """Start a new file if the current one would grow too large or was moved. Raises:
+        OSError."""
         status = os.fstat(self._descriptor)
         if exists(self._path) and os.stat(self._path).st_ino == status.st_ino:
             if not status.st_size or status.st_size + size <= self._rotate_at or not is_replaceable(self._path):
                 return
             file = self._path.resolve()
-            aside = file.with_name(f".{file.name}.old")
+            rotated = file.with_name(f".{file.name}.old")
             try:
-                self._move(file, aside)
-            except OSError:  # go on with this file, and don't try again at every line
+                self._move(file, rotated)
+            except OSError:  # keep using this file, and don't retry on every line
                 self._rotate_at = status.st_size + self._max_bytes
                 return
             self._rotate_at = self._max_bytes
-            self._number(file, aside)
+            self._number(file, rotated)
         fresh = self._open()
         os.close(self._descriptor)
         self._descriptor = fresh
 
     def _move(self, file: Path, aside: Path) -> None:
-        """Move the content of the file to `aside`. Raises: OSError. Nothing has changed then."""
+        """Move the file's content to `target`. Raises: OSError, in which case nothing has
+        changed."""
         try:
             os.replace(file, aside)
         except OSError as error:
@@ -183,7 +184,8 @@ class AuditFile:
             os.ftruncate(self._descriptor, 0)
 
     def _number(self, file: Path, newest: Path) -> None:
-        """Make `newest` the first of the old files, and delete the last one. Raises: OSError."""
+        """Renumber the rotated files so that `newest` is .1, and drop the oldest. Raises:
+        OSError."""
         names = [newest, *(file.with_name(f"{file.name}.{number}") for number in range(1, self._files + 1))]
         for newer, older in reversed(list(pairwise(names))):
             if exists(newer):
@@ -191,7 +193,7 @@ class AuditFile:
         newest.unlink(missing_ok=True)
 
     def _open(self) -> int:
-        """Open the file. A pipe must have a reader already, because this does not wait for one."""
+        """Open the file. A pipe must already have a reader, because this does not wait for one."""
         flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC | os.O_NONBLOCK
         descriptor = os.open(self._path, flags, 0o600)
         os.set_blocking(descriptor, True)

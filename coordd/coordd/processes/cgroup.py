@@ -1,5 +1,5 @@
-"""Finds out how much memory and processor time this container may use, by both versions of control
-groups. On a host without containers the figures of the machine count."""
+"""Reads the container's memory and CPU limits from cgroup v1 or v2. Outside a container, the
+machine's totals apply."""
 
 from contextlib import suppress
 from pathlib import Path
@@ -22,27 +22,28 @@ class Memory(NamedTuple):
 
     @property
     def percent(self) -> float:
-        """Return the used share, rounded as psutil does."""
+        """Return the percentage used, rounded as psutil does."""
         return round(100 * self.used / self.total, 1) if self.total else 0.0
 
 
 def memory(files: Path = _FILES) -> Memory:
-    """Return the memory of this container, or that of the machine."""
+    """Return the container's memory, or the machine's if there is no lower limit."""
     machine = psutil.virtual_memory()
     limit = _number(files, _LIMIT)
     if limit is None or limit >= machine.total:
         return Memory(machine.total, machine.used)
-    # The kernel frees cached file pages that were not used lately before it runs out of memory.
-    spare = sum(
+    # The kernel reclaims inactive page cache before it runs out of memory.
+    reclaimable = sum(
         int(value)
         for key, value in (line.split() for line in _text(files, _STATISTICS).splitlines())
         if key == "inactive_file"
     )
-    return Memory(limit, max(0, (_number(files, _USED) or 0) - spare))
+    return Memory(limit, max(0, (_number(files, _USED) or 0) - reclaimable))
 
 
 def own_limit(files: Path = _FILES, groups: Path = _GROUPS) -> int | None:
-    """Return the lowest memory limit of this process in bytes, also of a systemd unit, or None."""
+    """Return the lowest memory limit on this process in bytes, including a systemd unit's, or
+    None."""
     limits = []
     for line in _text(groups.parent, (groups.name,)).splitlines():
         _, controllers, path = line.split(":", 2)
@@ -50,12 +51,12 @@ def own_limit(files: Path = _FILES, groups: Path = _GROUPS) -> int | None:
             continue
         root, name = (files / "memory", "memory.limit_in_bytes") if controllers else (files, "memory.max")
         own = root / path.strip("/")
-        limits += [_number(one, (name,)) for one in (own, *own.parents) if one.is_relative_to(root)]
+        limits += [_number(item, (name,)) for item in (own, *own.parents) if item.is_relative_to(root)]
     return min((one for one in limits if one is not None), default=None)
 
 
 def cpus(files: Path = _FILES) -> float:
-    """Return how many processors this container may keep busy, such as 1.5."""
+    """Return how many CPUs this container may use, such as 1.5."""
     machine = float(psutil.cpu_count() or 1)
     quota, _, period = _text(files, ("cpu.max",)).strip().partition(" ")
     quota, period = quota or _text(files, ("cpu/cpu.cfs_quota_us",)), period or _text(files, ("cpu/cpu.cfs_period_us",))

@@ -1,13 +1,13 @@
-"""Starts servers, agents and other programs as child processes, for `coordctl dev`, its demo and
+"""Runs servers, agents and other programs as child processes, for `coordctl dev`, its demo and
 tests.
 
     daemon = Daemon.start("s1", daemon_command("coordd", config), log, environment)
     daemon.wait_ready(READY_SECONDS)
     ...
-    daemon.end()
+    daemon.stop()
 
-Their output goes to files, because a pipe that nobody reads would block them. They run with the
-same Python interpreter as this process, and so belong to the same installation.
+Output goes to files, because an unread pipe would block the child. Children use this process's
+Python interpreter, and therefore the same installation.
 """
 
 import contextlib
@@ -32,21 +32,21 @@ T = TypeVar("T")
 MODULES = {"coordctl": "coordd_cli.main", "coordd": "coordd.server.main", "coordd-agent": "coordd_agent.main"}
 GUARD = Path(__file__).with_name("guarded.py")
 ALONE = {"heartbeat_ms": 30, "election_ms": 100}
-"""Settings in [raft] for a server without others. Nobody else can lead, so it need not wait long."""
+"""[raft] settings for a single-server cluster, where short timeouts are safe."""
 READY_SECONDS = 60.0
-"""A long limit, because a machine may be busy. A program that has ended is noticed at once."""
+"""Generous, because the machine may be busy. A program that exits is detected immediately."""
 _POLL_SECONDS = 0.01
 _LOWEST_PORT = 15_000
 TEST_PORTS = range(10_000, _LOWEST_PORT)
-"""Ports for the clusters of tests, below those from which `free_ports` and the kernel choose."""
+"""Ports for test clusters, below the ranges that `free_ports` and the kernel choose from."""
 
 
 class ProcessError(CoorddError):
-    """A child process has failed. The text ends with the last error that the process has logged."""
+    """A child process failed. The message ends with the last error that it logged."""
 
 
 def program(name: str) -> list[str]:
-    """Return the beginning of the command line that runs coordctl, coordd or coordd-agent."""
+    """Return the command prefix that runs coordctl, coordd or coordd-agent."""
     return [sys.executable, "-c", f"import sys; from {MODULES[name]} import main; sys.exit(main())"]
 
 
@@ -56,47 +56,47 @@ def daemon_command(name: str, config: Path) -> list[str]:
 
 
 def unset_environment() -> dict[str, str]:
-    """Return this process's environment without settings, which would override those of files."""
+    """Return this process's environment without coordd's variables, which would override config
+    files."""
     return {key: value for key, value in os.environ.items() if not key.startswith(("COORD_", "COORDD_"))}
 
 
 def clean_environment(directory: Path, **settings: str) -> dict[str, str]:
-    """Return the same with these settings, for a child that must not find the user's own files."""
+    """Return `unset_environment()` plus `settings`, isolated from the user's config files."""
     return {**unset_environment(), "XDG_CONFIG_HOME": str(directory), **settings}
 
 
 def loopback() -> str:
     """Return 127.0.0.1, or ::1 on a host that only has IPv6."""
-    with socket.socket(socket.AF_INET) as tried:
+    with socket.socket(socket.AF_INET) as probe:
         try:
-            tried.bind(("127.0.0.1", 0))
+            probe.bind(("127.0.0.1", 0))
         except OSError:
             return "::1"
     return "127.0.0.1"
 
 
 def free_ports(count: int, preferred: Iterable[int] = ()) -> list[int]:
-    """Return ports of `loopback()` that are free for TCP and UDP, the preferred ones first. The
-    others are below those that the kernel chooses for connections. So a server that is started
-    later, or again, does not find its port taken."""
-    found: list[int] = []
+    """Return loopback ports that are free for TCP and UDP, the preferred ones first. The others are
+    below the ephemeral range, so they stay free for a server that starts later or restarts."""
+    ports: list[int] = []
     below = range(_LOWEST_PORT, max(_first_ephemeral(), _LOWEST_PORT + 1000))
     host = loopback()
-    drawn = random.sample(below, min(20 * count, len(below)))
+    candidates = random.sample(below, min(20 * count, len(below)))
     with contextlib.ExitStack() as held:
-        for wanted in [*preferred, *drawn]:
-            if len(found) == count:
+        for wanted in [*preferred, *candidates]:
+            if len(ports) == count:
                 break
             with contextlib.suppress(OSError):
-                found.append(_hold(held, host, wanted))
-    if len(found) < count:
+                ports.append(_hold(held, host, wanted))
+    if len(ports) < count:
         raise ProcessError(f"this host has no free ports on {host}")
-    return found
+    return ports
 
 
 def hold_port(held: contextlib.ExitStack, ports: range = TEST_PORTS) -> int:
-    """Return a free port for a server, which only uses TCP there. Its UDP port stays open in
-    `held`, so that other calls skip the number. Raises: ProcessError."""
+    """Reserve a free TCP port. The UDP port of the same number stays bound in `held`, so that other
+    calls skip it. Raises: ProcessError."""
     for port in random.sample(ports, len(ports)):
         with contextlib.suppress(OSError), contextlib.ExitStack() as attempt:
             attempt.enter_context(socket.socket(type=socket.SOCK_DGRAM)).bind(("127.0.0.1", port))
@@ -117,7 +117,7 @@ def _hold(held: contextlib.ExitStack, host: str, wanted: int) -> int:
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with contextlib.ExitStack() as attempt:
         stream = attempt.enter_context(socket.socket(family, socket.SOCK_STREAM))
-        # Servers set this too. Without it a port whose last connection has just ended would seem taken.
+        # Servers set this too. Without it, a port in TIME_WAIT would appear to be in use.
         stream.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         stream.bind((host, wanted))
         port = int(stream.getsockname()[1])
@@ -128,7 +128,7 @@ def _hold(held: contextlib.ExitStack, host: str, wanted: int) -> int:
 
 
 def toml_lines(values: Mapping[str, Any], outer: str = "") -> Iterator[str]:
-    """Yield the lines of a TOML file with these values, of which tables come last."""
+    """Yield these values as lines of TOML, with tables last."""
     tables = {
         key: value
         for key, value in values.items()
@@ -141,10 +141,10 @@ def toml_lines(values: Mapping[str, Any], outer: str = "") -> Iterator[str]:
             yield f"{_toml_key(key)} = " + shown.replace("\x7f", "\\u007f")
     for key, value in tables.items():
         name = outer + _toml_key(key)
-        for one in value if isinstance(value, list) else [value]:
+        for item in value if isinstance(value, list) else [value]:
             yield ""
             yield f"[[{name}]]" if isinstance(value, list) else f"[{name}]"
-            yield from toml_lines(one, f"{name}.")
+            yield from toml_lines(item, f"{name}.")
 
 
 def _toml_key(key: str) -> str:
@@ -157,13 +157,13 @@ def write_toml(path: Path, values: Mapping[str, Any]) -> Path:
 
 
 def wait_for(what: str, look: Callable[[], T | None], timeout: float, pause: float = _POLL_SECONDS) -> T:
-    """Return the first result of `look` that is neither None nor False. Raises: ProcessError after
+    """Return the first result of `poll` that is neither None nor False. Raises: ProcessError after
     `timeout` seconds."""
     deadline = time.monotonic() + timeout
     while True:
-        found = look()
-        if found is not None and found is not False:
-            return found
+        result = look()
+        if result is not None and result is not False:
+            return result
         if time.monotonic() >= deadline:
             raise ProcessError(f"{what} did not happen within {timeout:g} s")
         time.sleep(pause)
@@ -177,13 +177,13 @@ class Daemon:
     process: "subprocess.Popen[bytes]"
     log: Path
     log_start: int
-    """Where the lines of this run begin. Later runs append to the same file."""
+    """File offset of this run's first line. Later runs append to the same file."""
 
     @classmethod
     def start(
         cls, name: str, command: list[str], log: Path, environment: Mapping[str, str], *, guarded: bool = True
     ) -> "Daemon":
-        """Start a program. With `guarded` the kernel kills it when this process ends."""
+        """Start a program. If `guarded` is true, the kernel kills it when this process exits."""
         prefix = [sys.executable, "-I", "-S", str(GUARD), "become", str(os.getpid())] if guarded else []
         with log.open("ab") as file:
             process = subprocess.Popen(
@@ -192,7 +192,7 @@ class Daemon:
                 stdout=file,
                 stderr=file,
                 env=dict(environment),
-                # Ctrl-C at the terminal is for the parent, which ends its children in order.
+                # Ctrl-C must only reach the parent, which stops its children in order.
                 start_new_session=True,
             )
             return cls(name, process, log, file.tell())
@@ -203,22 +203,23 @@ class Daemon:
         return text[: text.rfind("\n") + 1].splitlines()
 
     def events(self) -> Iterator[dict[str, Any]]:
-        """Yield the log lines of this run, without other output to standard error."""
+        """Yield this run's JSON log events, skipping any other output."""
         for line in self.lines():
             if (event := _as_event(line)) is not None:
                 yield event
 
     def wait_ready(self, timeout: float) -> None:
-        """Wait until the program logs that it is ready. Raises: ProcessError, also if it ends."""
+        """Wait until the program logs that it is ready. Raises: ProcessError on timeout or if it
+        exits."""
 
-        def look() -> bool:
+        def is_ready() -> bool:
             self.check_alive()
             return any(event.get("event") == "ready" for event in self.events())
 
-        wait_for(f"{self.name}: becoming ready", look, timeout)
+        wait_for(f"{self.name}: becoming ready", is_ready, timeout)
 
     def check_alive(self) -> None:
-        """Raise ProcessError if the program has ended."""
+        """Raise ProcessError if the program has exited."""
         if (status := self.process.poll()) is not None:
             raise ProcessError(f"{self.name} ended with {how_ended(status)}{self._last_error()}")
 
@@ -227,12 +228,12 @@ class Daemon:
         return self.process.poll() is None
 
     def kill(self) -> None:
-        """Send SIGKILL and wait until the process has ended."""
+        """Send SIGKILL and wait for the process to exit."""
         self.process.kill()
         self.process.wait()
 
     def end(self, timeout: float = 5.0) -> int:
-        """Send SIGTERM, and after `timeout` seconds SIGKILL. Returns the exit status."""
+        """Send SIGTERM, then SIGKILL after `timeout` seconds, and return the exit status."""
         if self.alive:
             self.process.send_signal(signal.SIGTERM)
         try:
@@ -242,7 +243,7 @@ class Daemon:
             return self.process.returncode
 
     def _last_error(self) -> str:
-        """Return ": " and the last line that is an error or no log line at all, or ""."""
+        """Return ": " plus the last error event or non-JSON line, or ""."""
         for line in reversed(self.lines()):
             event = _as_event(line)
             if event is None:
@@ -253,7 +254,7 @@ class Daemon:
 
 
 def how_ended(status: int) -> str:
-    """Describe the return code of a child process, which for a signal is negative."""
+    """Describe a child's return code, which is negative if a signal killed it."""
     return f"exit code {status}" if status >= 0 else f"signal {-status}"
 
 

@@ -1,11 +1,11 @@
-"""Decides where a program keeps its data, and closes that folder to others.
+"""Locates a program's data directory and makes it private.
 
-On a host, `/var/lib/coordd` belongs to the user coordd and to nobody else. The volume of a container
-often belongs to root, and is open to a group or to everybody. Its user may write there, but can't
-change that. So the data get a folder of their own in it:
+On a host, `/var/lib/coordd` is private to the user coordd. A container volume is often owned by
+root and writable by a group or by everyone, and the container's user can't change that. The data
+then goes into a private subdirectory:
 
-    /data            root, mode 2775 or 0777       the volume, as `data_dir` names it
-    /data/server     coordd, mode 0700             what is used
+    /data            root, mode 2775 or 0777       the volume, configured as `data_dir`
+    /data/server     coordd, mode 0700             the directory in use
 """
 
 import json
@@ -19,24 +19,24 @@ from coordd.processes.file_access import exists, is_directory, strangers
 
 
 class Program(NamedTuple):
-    """What tells the data of one program."""
+    """Identifies one program's data directory."""
 
     folder: str
-    """Its folder in a volume that belongs to another user."""
+    """The subdirectory to use in a volume that another user owns."""
     files: tuple[str, ...]
-    """Files of which one is there as soon as a folder is in use."""
+    """Marker files. A directory in use contains at least one of them."""
 
 
 SERVER = Program("server", ("identity.json", "raft.db", "server.key"))
 AGENT = Program("agent", ("node-id",))
 
 UNNAMED_HOSTS = ("", "(none)", "localhost", "localhost.localdomain")
-"""What a host is called until it has got its name, perhaps after the start of its servers."""
+"""Placeholder host names. A host may get its real name only after the server has started."""
 
 
 def find_data(named: Path, program: Program) -> Path:
-    """Return the folder to use if `data_dir` is `named`. One that has data already stays the one,
-    also if it can't be looked into: whoever opens it reports that."""
+    """Return the directory to use if `data_dir` is `named`. A directory that already has data wins.
+    So does an unreadable one, so that opening it reports the error."""
     inner = named / program.folder
     for directory in (named, inner):
         try:
@@ -44,7 +44,7 @@ def find_data(named: Path, program: Program) -> Path:
                 return directory
         except OSError:
             return directory
-    user = os.geteuid()  # root may use every folder, and the next start may be that of its owner
+    user = os.geteuid()  # root can use any directory, and the next start may run as the owner
     with suppress(OSError):
         if user and is_directory(named) and named.stat().st_uid != user and os.access(named, os.W_OK | os.X_OK):
             return inner
@@ -52,29 +52,31 @@ def find_data(named: Path, program: Program) -> Path:
 
 
 def close_to_others(directory: Path, program: Program) -> str:
-    """Take away what others may do with a data folder and its files: Kubernetes opens both to a
-    group each time it mounts a volume. A folder that belongs to another user, or has other things
-    in it, such as a home folder, stays as it is. Returns who may use that, or "". Root changes the
-    folders of all users. Raises: OSError."""
-    own, found = os.geteuid(), directory.stat()
-    if not found.st_mode & 0o077:
+    """Remove group and world permissions from a data directory and its files.
+
+    Kubernetes adds group permissions each time it mounts a volume. A directory is left unchanged if
+    it has unrelated content, as a home directory does, or if another user owns it and this process
+    is not root. The result then says who else has access, and is otherwise "". Raises: OSError.
+    """
+    user, directory_status = os.geteuid(), directory.stat()
+    if not directory_status.st_mode & 0o077:
         return ""
-    if own not in (0, found.st_uid):
-        return strangers(found)
+    if user not in (0, directory_status.st_uid):
+        return strangers(directory_status)
     inside = [path for path in directory.iterdir() if path.name != "lost+found"]
-    if inside and strangers(found) and not _has_data(directory, program):
-        return strangers(found)
+    if inside and strangers(directory_status) and not _has_data(directory, program):
+        return strangers(directory_status)
     directory.chmod(0o700)
     for path in inside:
         status = path.lstat()
-        if status.st_uid in (own, found.st_uid) and stat.S_ISREG(status.st_mode) and status.st_mode & 0o077:
+        if status.st_uid in (user, directory_status.st_uid) and stat.S_ISREG(status.st_mode) and status.st_mode & 0o077:
             path.chmod(status.st_mode & 0o700)
     return ""
 
 
 def server_in(directory: Path) -> str:
-    """Return the name of the server to which a data folder belongs, or "" if it does not tell.
-    Whoever opens the folder finds out whether the file is damaged."""
+    """Return the name of the server that owns a data directory, or "" if unknown. A corrupt
+    identity file is reported later, when the directory is opened."""
     with suppress(OSError, ValueError, KeyError, TypeError):
         return str(json.loads((directory / "identity.json").read_bytes())["name"])
     return ""

@@ -1,6 +1,8 @@
-"""Tells what is at a path, who may use it, and whether another file may take its place. What can't
-be looked at is an error here: since Python 3.14 the methods of `Path` take it for a missing file,
-and a server would begin anew beside its data."""
+"""Checks the type and permissions of a path.
+
+An inaccessible path is an error here. Since Python 3.14, `Path` methods treat it as missing, which
+would make a server ignore its data and start empty.
+"""
 
 import errno
 import os
@@ -12,17 +14,17 @@ _NOTHING = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
 
 
 def exists(path: Path) -> bool:
-    """Return whether a file or folder is there. Raises: OSError if that can't be told."""
+    """Return whether the path exists. Raises: OSError if it is inaccessible."""
     return _mode(path) != 0
 
 
 def is_file(path: Path) -> bool:
-    """Return whether a regular file is there. Raises: OSError if that can't be told."""
+    """Return whether the path is a regular file. Raises: OSError if it is inaccessible."""
     return stat.S_ISREG(_mode(path))
 
 
 def is_directory(path: Path) -> bool:
-    """Return whether a folder is there. Raises: OSError if that can't be told."""
+    """Return whether the path is a directory. Raises: OSError if it is inaccessible."""
     return stat.S_ISDIR(_mode(path))
 
 
@@ -38,9 +40,9 @@ def _mode(path: Path) -> int:
 
 
 def strangers(found: os.stat_result) -> str:
-    """Return who may use a file or folder besides its owner and this service, such as "all users"
-    or "group 100", or "". The groups of this process, and that of root, are no strangers:
-    Kubernetes and systemd give secrets by them."""
+    """Return who has access besides the owner and this service, such as "all users" or "group 100",
+    or "". Root's group and this process's groups are trusted, because Kubernetes and systemd use
+    them to pass secrets."""
     if found.st_mode & 0o007:
         return "all users"
     is_foreign = found.st_gid not in (0, os.getegid(), *os.getgroups())
@@ -48,8 +50,8 @@ def strangers(found: os.stat_result) -> str:
 
 
 def exposure(path: Path, found: os.stat_result | None = None) -> str:
-    """Return a sentence if strangers may use a file with a secret, or "". A file that can't be
-    looked at is reported by whoever reads it."""
+    """Return a warning if other users can access a secret file, otherwise "". An inaccessible file
+    is reported later, when it is read."""
     with suppress(OSError):
         found = found or path.stat()
         if who := strangers(found):

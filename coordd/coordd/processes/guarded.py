@@ -68,21 +68,19 @@ FORWARDED = {*ENDING, signal.SIGUSR1, signal.SIGUSR2, signal.SIGWINCH}
 """Signals to the parent that are meant for the command."""
 MAX_LOOKS = 20
 KILL_SECONDS = 5.0
-"""How long a killed process may take to end. It may hang in a system call to a dead disk."""
+"""How long a killed process may take to exit. It may hang in a system call to a dead disk."""
 FORWARD_DELAY_SECONDS = 0.25
-"""How long a sender may take to get from the parent to the other processes that it signals."""
+"""How long a sender may take between signalling the parent and signalling the other processes."""
 _COPY_TTL_SECONDS = 5.0
 """How long a busy parent may take to report a signal that other processes received as well."""
 _REMAINING_DELAY_SECONDS = 0.5
 """Processes that outlive the command are reported after this time. A signal may be on its way."""
 _LONGEST_LOOK_AWAY = 0.25
-"""Longest time between two looks at the clock, which a wait does not follow while the host is
-suspended."""
+"""Maximum time between clock checks. Timeouts don't advance while the host is suspended."""
 
 
 def now() -> float:
-    """Return the seconds since the host was booted, with those in which it was suspended: a lock is
-    lost meanwhile."""
+    """Return the seconds since boot, including suspend, because locks expire during suspend too."""
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
@@ -92,13 +90,12 @@ def control(option: int, value: int) -> None:
 
 
 def adopt_orphans() -> None:
-    """Make this process the parent of all its descendants whose own parents end."""
+    """Become a subreaper, so that orphaned descendants are reparented to this process."""
     control(PR_SET_CHILD_SUBREAPER, 1)
 
 
 def on_death_of(parent: int, number: int) -> None:
-    """Let the kernel send this process the signal `number` when the parent ends. If it has ended
-    already, exit at once."""
+    """Have the kernel send signal `number` when the parent exits. If it already has, exit now."""
     control(PR_SET_PDEATHSIG, int(number))
     if os.getppid() != parent:
         sys.exit(1)
@@ -114,25 +111,25 @@ def become(command: list[str]) -> None:
     except OSError as error:
         if error.errno == errno.ENOEXEC:  # a script without a #! line, which execvp(3) passes to the shell
             become(["/bin/sh", "-c", 'exec "$@"', "sh", *command])
-        hint = "; for a line of the shell: -- sh -c 'LINE'" if " " in command[0] else ""
+        hint = "; for a shell command line: -- sh -c 'LINE'" if " " in command[0] else ""
         sys.stderr.write(f"coordctl: can't run {command[0]}: {error.strerror}{hint}\n")
         sys.stderr.flush()
         os._exit(127 if isinstance(error, FileNotFoundError) else 126)
 
 
 def processes_below(parent: int, *, only_children: bool = False) -> dict[int, str]:
-    """Return all running descendants of `parent` that /proc shows: name by process id."""
+    """Return the names of all running descendants of `parent` in /proc, by process id."""
     children: dict[int, list[tuple[int, str]]] = {}
     for entry in os.listdir("/proc"):
         if entry.isdigit():
             try:
                 with open(f"/proc/{entry}/stat", encoding="utf-8", errors="replace") as file:
                     head, _, rest = file.read().rpartition(")")
-            except OSError:  # the process has ended
+            except OSError:  # the process has exited
                 continue
-            state, above = rest.split()[:2]
+            state, parent_id = rest.split()[:2]
             if state != "Z":
-                children.setdefault(int(above), []).append((int(entry), head.partition("(")[2]))
+                children.setdefault(int(parent_id), []).append((int(entry), head.partition("(")[2]))
 
     def below(process: int) -> Iterator[tuple[int, str]]:
         for child in children.get(process, ()):
@@ -144,8 +141,8 @@ def processes_below(parent: int, *, only_children: bool = False) -> dict[int, st
 
 
 class ControlGroup:
-    """The control group of the command that the process `guard` watches. It is below the group of
-    this process. On hosts that don't allow it, all methods do nothing."""
+    """The cgroup for the command that process `guard` supervises, nested in this process's cgroup.
+    If the host does not allow creating it, all methods do nothing."""
 
     def __init__(self, guard: int) -> None:
         self._directory: str | None = None
@@ -158,12 +155,12 @@ class ControlGroup:
                 os.mkdir(self._directory)
                 if not os.access(f"{self._directory}/cgroup.kill", os.W_OK):  # before Linux 5.14
                     self.remove()
-        except OSError:  # the folder is read-only, or belongs to another user
+        except OSError:  # the directory is read-only, or belongs to another user
             self._directory = None
 
     def enter(self) -> None:
-        """Move this process into the group, and with it everything that it will start. If the host
-        refuses, the group stays empty."""
+        """Move this process and its future children into the cgroup. If the host refuses, the
+        cgroup stays empty."""
         self._write("cgroup.procs", "0")
 
     def kill(self) -> None:
@@ -189,7 +186,8 @@ class ControlGroup:
 
 
 def own_control_group() -> str:
-    """Return the folder of this process's group. Raises: OSError, ValueError if there is none."""
+    """Return the directory of this process's cgroup. Raises: OSError, ValueError if there is
+    none."""
     with open("/proc/self/cgroup", encoding="utf-8", errors="surrogateescape") as file:
         (own,) = (line[3:].rstrip("\n") for line in file if line.startswith("0::"))
     with open("/proc/self/mountinfo", encoding="utf-8", errors="surrogateescape") as file:
@@ -215,7 +213,7 @@ class WakeupTimer:
         self._exists = self._libc.timer_create(time.CLOCK_BOOTTIME, event, ctypes.byref(self._timer)) == 0
 
     def set(self, at: float) -> None:
-        """Fire at this value of `now`, and every 20 ms after it."""
+        """Fire when `now()` reaches `at`, and every 20 ms after that."""
         if self._exists:
             seconds, fraction = divmod(max(at, 1.0), 1)  # 0 would disarm the timer
             times = (ctypes.c_long * 4)(0, 20_000_000, int(seconds), int(fraction * 1e9))
@@ -280,9 +278,10 @@ def read_signals(pipe: int) -> bytes:
 
 
 class SignalFilter:
-    """Decides how far a signal to the parent has spread, so that no process gets it twice.
+    """Infers which processes a signal to the parent also reached, so that none gets it twice.
 
-    A signal does not say who else received it. That follows from the copies that others report:
+    A signal does not say who else received it. The scope follows from the copies that others
+    report:
 
         sender                  copy seen by                        scope
         kill PID                no process                          PARENT
@@ -324,14 +323,14 @@ class SignalFilter:
 
 
 class Watch:
-    """Waits until the job has exited, and enforces its deadline. Subclasses talk to the parent.
+    """Waits for the job to exit, and enforces its deadline. Subclasses talk to the parent.
 
-    Descendants may have left the process group. So this process adopts them when their parents end:
-    it has no children only when nothing is left.
+    Descendants may leave the process group, so this process acts as their subreaper: once it has no
+    children, the whole job has exited.
 
     Processes that outlive the command are waited for, or terminated if the command was interrupted.
-    Processes of other users can only be killed through `group`. If that fails, the watch reports
-    them and returns.
+    Other users' processes can only be killed through `group`. If that fails, the watch reports them
+    and returns.
     """
 
     def __init__(self, command: int, group: ControlGroup, grace: float = 0.0) -> None:
@@ -343,18 +342,19 @@ class Watch:
         self._status: int | None = None
         self._report_remaining_at = math.inf
         self._asked = False
-        """The command was told to end."""
+        """Whether the command has been sent a terminating signal."""
         self._by_us = False
-        """This process or its parent has told the command to end. They may lack the right to signal
-        all its processes."""
+        """Whether this process or its parent sent that signal. They may lack permission to signal
+        all of the job's processes."""
         self._told: set[int] = set()
         """Processes that have received SIGTERM. Many programs take a second one as "exit now"."""
         self._killing_since: float | None = None
         self._looks_in_vain = 0
-        """How many looks in a row found no process to signal. One look may miss a new one."""
+        """Consecutive scans that found no process to signal. A single scan may miss a new
+        process."""
 
     def run(self) -> int:
-        """Wait until everything has ended, and return the exit code of the command."""
+        """Wait until the whole job has exited, and return the command's exit code."""
         while self._collect():
             self._enforce_deadline()
             if self._killing_since is not None:
@@ -365,9 +365,9 @@ class Watch:
             if self._out_of_reach():
                 self._report("survivors", names() or "hidden processes")
                 break
-            in_haste = self._killing_since is not None or self._looks_in_vain
+            urgent = self._killing_since is not None or self._looks_in_vain
             until_next = self._deadline - now() - (0.0 if self._expired else self._grace)
-            self._receive(0.01 if in_haste else min(max(until_next, 0.0), _LONGEST_LOOK_AWAY))
+            self._receive(0.01 if urgent else min(max(until_next, 0.0), _LONGEST_LOOK_AWAY))
         return 1 if self._status is None else self._status
 
     def _receive(self, timeout: float) -> None:
@@ -378,7 +378,7 @@ class Watch:
         raise NotImplementedError
 
     def _collect(self) -> bool:
-        """Take the exit codes of all ended processes. Returns False if no process is left."""
+        """Reap all exited children. Return False if no children remain."""
         while True:
             try:
                 ended, status = os.waitpid(-1, os.WNOHANG)
@@ -412,7 +412,7 @@ class Watch:
             self._told.update(processes)
 
     def _interrupt(self, *, by_us: bool) -> None:
-        """Record a signal of `ENDING`. If only descendants are left, a repeated one kills them."""
+        """Record a `TERMINATING` signal. If only descendants are left, a second one kills them."""
         if self._status is not None and self._asked:
             self._kill()
         self._asked = True
@@ -421,13 +421,14 @@ class Watch:
     def _kill(self) -> None:
         self._asked = self._by_us = True
         self._killing_since = self._killing_since or time.monotonic()
-        if self._status is None:  # at once: the search for the others takes time on a busy host
+        if self._status is None:  # immediately, because scanning for the others is slow on a busy host
             send_signal(signal.SIGKILL, [self._command])
 
     def _tell_rest(self) -> None:
         if self._asked:
             self._by_us = True
-            # Each new orphan is told once. Processes that it starts after that may belong to its orderly end.
+            # Signal each new orphan once. Processes that it starts afterwards may be part of its
+            # clean shutdown.
             for process in processes_below(os.getpid(), only_children=True).keys() - self._told:
                 self._send(
                     signal.SIGTERM, [pid for pid in (process, *processes_below(process)) if pid not in self._told]
@@ -439,8 +440,8 @@ class Watch:
     def _out_of_reach(self) -> bool:
         if self._killing_since is not None and time.monotonic() - self._killing_since > KILL_SECONDS:
             return True
-        in_vain = self._by_us and not any(map(may_signal, processes_below(os.getpid())))
-        self._looks_in_vain = self._looks_in_vain + 1 if in_vain else 0
+        none_reachable = self._by_us and not any(map(may_signal, processes_below(os.getpid())))
+        self._looks_in_vain = self._looks_in_vain + 1 if none_reachable else 0
         if self._looks_in_vain <= MAX_LOOKS or not self._collect():
             return False
         if self._group.populated():
@@ -450,7 +451,8 @@ class Watch:
 
 
 class Guard(Watch):
-    """The watch of the mode `guard`. It calls `start` when the first deadline has arrived in time."""
+    """Implements the `guard` mode. Calls `start` once the first deadline arrives, unless it has
+    expired."""
 
     def __init__(
         self,
@@ -523,7 +525,7 @@ class Guard(Watch):
 
 
 class LegacyWatch(Watch):
-    """The watch of the mode `watch`, for a parent that keeps the deadline itself.
+    """Implements the `watch` mode, for a parent that enforces the deadline itself.
 
     The parent has made this process the leader of the command's process group, and forwards signals
     to that group. It sends `TERMINATE` and `KILL`, and reads the names of survivors from `report`.
@@ -578,7 +580,7 @@ def names() -> str:
 
 
 def may_signal(process: int) -> bool:
-    """Return whether this process may signal another one. Also false if that has ended."""
+    """Return whether a process exists and this one has permission to signal it."""
     try:
         os.kill(process, 0)
     except (PermissionError, ProcessLookupError):
@@ -587,7 +589,7 @@ def may_signal(process: int) -> bool:
 
 
 def end_orphans(guard: int) -> None:
-    """Kill what a killed watch has left behind. This process must have adopted it."""
+    """Kill the processes that a killed guard left behind. This process must be their subreaper."""
     deadline = time.monotonic() + KILL_SECONDS
     group = ControlGroup(guard)
     with contextlib.suppress(ChildProcessError):

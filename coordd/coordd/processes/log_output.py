@@ -1,8 +1,8 @@
-"""The log of servers and agents on standard error: one line for each event, as logfmt or JSON, and
-never with secrets.
+"""Logging for servers and agents: one logfmt or JSON line per event on standard error, never with
+secrets.
 
-Modules of the server log with structlog. Those of the agent use the standard library, as its
-asyncio does. One renderer writes both, so all lines have the same form:
+The server logs with structlog. The agent uses the standard library, as asyncio does. Both share one
+renderer, so all lines have the same format:
 
     log.warning("disk full", path="/data")                                    structlog
     logger.warning("disk full", extra={"facts": {"path": "/data"}})           standard library
@@ -15,7 +15,8 @@ from typing import Any, TextIO, cast
 
 from coordd.processes.log_stream import LogStream
 
-# structlog imports these packages if they are installed. We don't need them, and they would take a third of a daemon's start.
+# structlog imports these packages if they are installed. They are not needed, and would take a
+# third of the startup time.
 _LEFT_OUT = {"rich", "twisted"} - sys.modules.keys()
 for _name in _LEFT_OUT:
     sys.modules[_name] = None  # type: ignore[assignment]
@@ -27,13 +28,13 @@ for _name in _LEFT_OUT:
 Log = structlog.typing.FilteringBoundLogger
 
 MAX_VALUE = 4096
-"""Longest value in a line, in characters. Names and messages may come from anybody."""
+"""Maximum length of a logged value in characters. Names and messages may be untrusted input."""
 _LEVELS = logging.getLevelNamesMapping()
 
 
 def write_in_background() -> LogStream:
-    """Make sure that writing to standard error never blocks or ends this process. Call this before
-    `open_log`."""
+    """Replace standard error with a `LogStream`, so that logging never blocks or raises. Call this
+    before `open_log`."""
     stream = LogStream(sys.stderr.fileno())
     sys.stderr = cast(TextIO, stream)
     return stream
@@ -51,7 +52,8 @@ def open_log(form: str, level: str = "info", **bound: str) -> Log:
     renderer = _renderer(form)
     structlog.configure(
         processors=[_drop_unimportant, *common, renderer],
-        # Loggers keep this class for ever, but the level may change. `_drop_unimportant` checks it.
+        # Loggers cache this class, but the level may change at runtime, so `_drop_below_level` does
+        # the filtering.
         wrapper_class=structlog.make_filtering_bound_logger(logging.DEBUG),
         logger_factory=structlog.WriteLoggerFactory(sys.stderr),
         cache_logger_on_first_use=True,
@@ -72,7 +74,7 @@ def open_log(form: str, level: str = "info", **bound: str) -> Log:
 
 
 def set_level(level: str) -> None:
-    """Leave out all lines below this level from now on."""
+    """Drop lines below this level from now on."""
     logging.getLogger().setLevel(_LEVELS[level.upper()])
 
 
@@ -87,7 +89,7 @@ def _drop_unimportant(
 def _shorten(
     logger: structlog.typing.WrappedLogger, method: str, line: structlog.typing.EventDict
 ) -> structlog.typing.EventDict:
-    """Shorten values that are too long. Their beginning and end stay."""
+    """Shorten overlong values by cutting out the middle."""
     for name, value in line.items():
         if not isinstance(value, int | float) and len(text := str(value)) > MAX_VALUE:
             line[name] = f"{text[: MAX_VALUE // 2]} … {text[-MAX_VALUE // 2 :]}"
@@ -97,8 +99,8 @@ def _shorten(
 def _lost_line(cpus: list[structlog.typing.Processor]) -> Callable[[int], str]:
     def describe(count: int) -> str:
         line: Any = {"event": "log lines lost", "lines": count}
-        for cpu in cpus:
-            line = cpu(None, "warning", line)
+        for processor in cpus:
+            line = processor(None, "warning", line)
         return f"{line}\n"
 
     return describe
@@ -112,13 +114,13 @@ def _renderer(form: str) -> structlog.typing.Processor:
 
 
 def _visible(text: str) -> str:
-    """Escape control characters: logs are read at terminals and quote strangers."""
+    """Escape control characters, because logs quote untrusted input and are read in terminals."""
     return text if text.isprintable() else "".join(c if c.isprintable() else ascii(c)[1:-1] for c in text)
 
 
 def _spread_facts(
     logger: structlog.typing.WrappedLogger, method: str, line: structlog.typing.EventDict
 ) -> structlog.typing.EventDict:
-    """Make the facts of a record keys of the line."""
+    """Move a standard library record's `facts` to the top level of the line."""
     line.update(line.pop("facts", {}))
     return line

@@ -1,7 +1,7 @@
-"""A replacement for standard error that never blocks or ends the program.
+"""A replacement for standard error that never blocks or crashes the program.
 
-A full disk, a pipe that nobody reads, or a stopped terminal would do that. So a thread of its own
-writes the lines. Those that can't be written are dropped, and the log later tells how many.
+A full disk, an unread pipe or a stopped terminal would otherwise do so. A background thread writes
+the lines. Lines that can't be written are dropped, and their count is logged later.
 """
 
 import atexit
@@ -15,10 +15,10 @@ from collections.abc import Callable
 
 MAX_WAITING_BYTES = 1024 * 1024
 RETRY_SECONDS = 1.0
-"""Pause between two attempts to write the number of lost lines, if no other line comes."""
+"""Interval between attempts to write the count of dropped lines while no new line arrives."""
 _LAST_WORDS_SECONDS = 5.0
-"""How long the program waits at its end until all lines are written. They tell why it ends, and a
-busy disk may take seconds."""
+"""How long to wait at exit for pending lines. They explain the exit, and a busy disk may take
+seconds."""
 
 
 class LogStream(io.TextIOBase):
@@ -26,7 +26,7 @@ class LogStream(io.TextIOBase):
 
     def __init__(self, descriptor: int) -> None:
         self.describe_lost: Callable[[int], str] = "{} log lines lost\n".format
-        """Returns the line that tells how many lines were lost."""
+        """Formats the line that reports how many lines were dropped."""
         self._descriptor = descriptor
         self._changed = threading.Condition()
         self._waiting: deque[bytes] = deque()
@@ -56,7 +56,7 @@ class LogStream(io.TextIOBase):
         return len(text)
 
     def drain(self, seconds: float = _LAST_WORDS_SECONDS) -> None:
-        """Wait until everything is written, but at most this long."""
+        """Wait up to `seconds` until all pending lines are written."""
         with self._changed:
             if self._unfinished:
                 self._add(self._unfinished + b"\n")

@@ -1,5 +1,5 @@
-"""Prepares a process: `begin()` before it opens any file or socket, and `collect_seldom()` before a
-daemon starts to serve."""
+"""Process setup. Call `begin()` before opening any file or socket, and `tune_gc()` before a daemon
+starts serving."""
 
 import gc
 import os
@@ -14,36 +14,37 @@ _WITHOUT_MEANING = (
     | {getattr(signal, name) for name in ("SIGIO", "SIGPWR", "SIGSTKFLT") if hasattr(signal, name)}
     | set(range(getattr(signal, "SIGRTMIN", 0), getattr(signal, "SIGRTMAX", -1) + 1))
 )
-"""Signals that mean nothing to our programs, but would end them by default."""
+"""Signals that coordd does not use, but whose default action would terminate it."""
 _SENT_BY_KERNEL = 0x80
 """`si_code` of a signal from the terminal, which the whole process group gets."""
 
 
 def begin(*without_meaning_yet: signal.Signals) -> None:
-    """Open missing standard streams, and ignore signals without a meaning. If this is the first
-    process of a container, the function returns in a child process. The first process stays behind
-    to collect ended processes. `without_meaning_yet` are signals that must not end the program
-    before it has a handler for them."""
+    """Open missing standard streams, and ignore unused signals.
+
+    As PID 1 of a container, this forks and returns in the child, while the parent stays behind as
+    init. Signals in `handled_later` are ignored until the program installs its handlers.
+    """
     _open_standard_streams()
     if os.getpid() == 1:
         _fork_below_init()
     for number in (*_WITHOUT_MEANING, *without_meaning_yet):
-        # An empty handler instead of SIG_IGN, so that child processes ignore only what this one's caller does.
+        # Use an empty handler, because child processes would inherit SIG_IGN.
         if signal.getsignal(number) != signal.SIG_IGN:
             signal.signal(number, _do_nothing)
 
 
 def collect_seldom() -> None:
-    """Let the garbage collector run less often. What was loaded so far stays for ever, and requests
-    leave almost nothing for it to collect."""
+    """Freeze the heap and make garbage collection less frequent. Objects loaded so far live
+    forever, and requests create almost no cycles."""
     gc.collect()
     gc.freeze()
     gc.set_threshold(50_000, 20, 100)
 
 
 def _open_standard_streams() -> None:
-    """Open /dev/null for standard input, output or error if they are closed. Otherwise the next
-    file or socket would get that number, and printed text would go into it."""
+    """Open /dev/null for any closed standard stream. Otherwise the next file or socket would get
+    its descriptor, and receive printed output."""
     for descriptor, name, mode in ((0, "stdin", "r"), (1, "stdout", "w"), (2, "stderr", "w")):
         try:
             os.fstat(descriptor)
@@ -59,9 +60,12 @@ def _open_standard_streams() -> None:
 
 
 def _fork_below_init() -> None:
-    """Return in a child process. This one collects ended processes, passes signals on, and ends
-    with the child. The kernel makes process 1 of a container the parent of all orphans. If the
-    program itself waited for these, it would take away the exit codes of its own children."""
+    """Fork, and return in the child. The parent reaps zombies, forwards signals, and exits with the
+    child.
+
+    PID 1 of a container inherits all orphans. If the program reaped them itself, it would also
+    consume the exit codes of its own subprocesses.
+    """
     handled = signal.valid_signals() - _SYNCHRONOUS - {signal.SIGKILL, signal.SIGSTOP}
     earlier = signal.pthread_sigmask(signal.SIG_BLOCK, handled)
     child = os.fork()
@@ -77,7 +81,7 @@ def _fork_below_init() -> None:
 
 
 def _collect(child: int) -> None:
-    """Collect all ended processes. If `child` is among them, end this process with its exit code."""
+    """Reap all exited processes. If `child` is one of them, exit with its exit code."""
     while True:
         try:
             ended, status = os.waitpid(-1, os.WNOHANG)

@@ -1,4 +1,4 @@
-"""Tells systemd about the state of a daemon, with the protocol of sd_notify(3), if there is
+"""Reports a daemon's state to systemd with the sd_notify(3) protocol. Does nothing without
 systemd."""
 
 import os
@@ -8,13 +8,14 @@ from collections.abc import MutableMapping
 from contextlib import suppress
 
 _SHARE = 1 / 3
-"""Share of the watchdog's time between two signs of life. With a third of it, two may come late."""
+"""Keepalive interval as a fraction of the watchdog timeout. With a third, two keepalives may be
+late."""
 
 
 class ServiceManager:
-    """The connection to the service manager. Create it once, in the process that the manager has
-    started. It removes the manager's variables from the environment, so that programs started later
-    can't speak for this one."""
+    """The connection to the service manager. Create it once, in the process that the manager
+    started. It removes the manager's environment variables, so that child processes can't send
+    notifications."""
 
     def __init__(self, environ: MutableMapping[str, str] = os.environ) -> None:
         address = environ.pop("NOTIFY_SOCKET", "")
@@ -22,7 +23,7 @@ class ServiceManager:
         wanted = environ.pop("WATCHDOG_USEC", "0")
         for_another = environ.pop("WATCHDOG_PID", str(os.getpid())) != str(os.getpid())
         self.interval = 0.0 if for_another or not wanted.isdecimal() else _SHARE * int(wanted) / 1e6
-        """Seconds between two signs of life; 0 if there is no watchdog."""
+        """Seconds between keepalives, or 0 if there is no watchdog."""
         self._alive_at = float("-inf")
 
     def ready(self, status: str = "") -> None:
@@ -36,7 +37,7 @@ class ServiceManager:
         self._say("STOPPING=1")
 
     def alive(self) -> None:
-        """Tell the watchdog that the daemon works, if that is due."""
+        """Send a watchdog keepalive if one is due."""
         now = time.monotonic()
         if self.interval and now - self._alive_at >= self.interval:
             self._alive_at = now

@@ -1,1 +1,1 @@
-"""Finds the addresses behind host names, and asks DNS servers, for all programs."""
+"""Host name resolution and DNS queries, for all programs."""

@@ -1,9 +1,9 @@
-"""Asks one question of one DNS server, over UDP and, if the answer was truncated, over TCP.
+"""Sends one query to one DNS server over UDP, and retries over TCP if the response is truncated.
 
-Anybody can send a datagram. So an answer only counts if it has the id and the question of the
-request, and comes from the server that was asked.
+Datagrams can be spoofed, so a response must come from the queried server and match the query's id
+and question.
 
-Raises: TimedOutError if there is no answer, TransportError if it can't be read.
+Raises: TimedOutError if there is no response, TransportError if it is malformed.
 """
 
 import secrets
@@ -18,7 +18,8 @@ from coordd.errors import InvalidError, TimedOutError, TransportError
 _RETRY_SECONDS = 1.0
 _EDNS_BYTES = 1232
 _UNREADABLE = (dnslib.DNSError, RecursionError, UnicodeDecodeError)
-"""Errors of dnslib for damaged answers: RecursionError comes from names that point to each other."""
+"""What dnslib raises for malformed responses. A loop of compression pointers causes
+RecursionError."""
 
 
 @dataclass(frozen=True)
@@ -47,9 +48,9 @@ def record_types() -> list[str]:
 
 
 def ask(host: str, port: int, name: str, record_type: str, timeout: float) -> DnsAnswer:
-    """Ask the server at `host`, a numeric address, for records of `name`."""
+    """Query the server at the IP address `host` for records of `name`."""
     if record_type not in dnslib.QTYPE.reverse:
-        raise InvalidError(f"{record_type!r} is no type of DNS record; try A, AAAA, SRV, TXT, PTR or ANY")
+        raise InvalidError(f"invalid DNS record type {record_type!r}; try A, AAAA, SRV, TXT, PTR or ANY")
     question = _question(name, record_type)
     deadline = time.monotonic() + timeout
     record, tcp = _over_udp(host, port, question, deadline), False
@@ -60,15 +61,15 @@ def ask(host: str, port: int, name: str, record_type: str, timeout: float) -> Dn
             dnslib.RCODE.get(record.header.rcode),
             tuple(map(_record, record.rr)),
             tuple(map(_record, record.auth)),
-            tuple(_record(one) for one in record.ar if one.rtype != dnslib.QTYPE.OPT),
+            tuple(_record(extra) for extra in record.ar if extra.rtype != dnslib.QTYPE.OPT),
             tcp,
         )
     except _UNREADABLE as error:  # dnslib decodes some data only when they are printed
-        raise TransportError(f"no readable DNS answer from {host}:{port}: {error}") from error
+        raise TransportError(f"invalid DNS response from {host}:{port}: {error}") from error
 
 
 def question(name: str, record_type: str) -> bytes:
-    """Return the message that `ask` sends."""
+    """Return the packet that `query` sends."""
     return bytes(_question(name, record_type).pack())
 
 
@@ -79,16 +80,17 @@ def _question(name: str, record_type: str) -> dnslib.DNSRecord:
         question.add_ar(dnslib.EDNS0(udp_len=_EDNS_BYTES))
         question.pack()
     except UnicodeError as error:
-        raise InvalidError(f"{name!r} is no DNS name: a part between dots has 1 to 63 characters") from error
+        raise InvalidError(f"invalid DNS name {name!r}: each label must have 1 to 63 characters") from error
     except (dnslib.DNSError, ValueError) as error:
-        raise InvalidError(f"{name!r} can't be asked for: {error}") from error
+        raise InvalidError(f"can't query {name!r}: {error}") from error
     return question
 
 
 def _over_udp(host: str, port: int, question: dnslib.DNSRecord, deadline: float) -> dnslib.DNSRecord:
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with socket.socket(family, socket.SOCK_DGRAM) as channel:
-        # On a connected socket the kernel drops datagrams from others, and reports if nobody listens there.
+        # On a connected socket, the kernel drops datagrams from other hosts and reports a closed
+        # port.
         channel.connect((host, port))
         packet = question.pack()
         while (left := deadline - time.monotonic()) > 0:
@@ -99,7 +101,7 @@ def _over_udp(host: str, port: int, question: dnslib.DNSRecord, deadline: float)
             except TimeoutError:
                 continue
             except ConnectionRefusedError as error:
-                raise TransportError(f"nobody answers DNS at {host}:{port}; is the agent running?") from error
+                raise TransportError(f"no DNS server is listening on {host}:{port}; is the agent running?") from error
     raise TimedOutError(f"no DNS answer from {host}:{port}")
 
 
@@ -125,9 +127,9 @@ def _over_tcp(host: str, port: int, question: dnslib.DNSRecord, deadline: float)
     except TimeoutError as error:
         raise TimedOutError(f"no DNS answer from {host}:{port} over TCP") from error
     except (OSError, *_UNREADABLE) as error:
-        raise TransportError(f"no readable DNS answer from {host}:{port} over TCP: {error}") from error
+        raise TransportError(f"invalid DNS response from {host}:{port} over TCP: {error}") from error
     if not _answers(record, question):
-        raise TransportError(f"{host}:{port} answered another DNS question over TCP")
+        raise TransportError(f"{host}:{port} answered a different DNS question over TCP")
     return record
 
 
@@ -137,7 +139,7 @@ def _exactly(channel: socket.socket, size: int, deadline: float) -> bytes:
         channel.settimeout(max(0.001, deadline - time.monotonic()))
         part = channel.recv(size - len(data))
         if not part:
-            raise OSError("the connection ended early")
+            raise OSError("connection closed unexpectedly")
         data += part
     return data
 

@@ -1,1 +1,1 @@
-"""Tables of the fields of services, nodes and checks: `SERVICE`, `NODE` and `CHECK`."""
+"""Field schemas for services, nodes and checks, and prepared query evaluation."""

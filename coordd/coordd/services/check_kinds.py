@@ -1,8 +1,8 @@
-"""The kinds of health checks, and every setting of a check.
+"""The kinds of health checks, and all check settings.
 
-Everything else follows from these tables: what the agent accepts, the keys of service files, the
-options of `coordctl services register`, what check definitions of Consul may contain, and the table
-in docs/agents.md. `docs/dev/change.md` says how to add a kind.
+These tables drive the agent's validation, the keys of service files, the options of `coordctl
+services register`, the accepted fields of Consul check definitions, and the table in
+docs/agents.md. `docs/dev/change.md` explains how to add a kind.
 """
 
 import re
@@ -19,19 +19,19 @@ from coordd.settings.config import HOST_PORT, Form, Setting, build, make_table, 
 
 LONGEST_MS = 366 * 24 * 3600 * 1000
 MAX_RESULTS = 1_000
-"""Most results in a row that may be required before a check changes its status."""
+"""Upper limit on the consecutive results that a status change may require."""
 NODE_CHECK = "serfHealth"
-"""The check by which the leader tells whether the agent of a node is alive."""
+"""The check in which the leader records whether a node's agent is alive."""
 RESERVED_CHECKS = frozenset({NODE_CHECK})
 CONFLICT_CHECK = "agentConflict"
-"""A check of a node that two agents claim. It always passes, so that no service disappears."""
+"""Marks a node that two agents claim. It always passes, so that no service disappears."""
 REFUSED_CHECK = "agentRefused"
-"""A check of a node whose agent may not change some of its services in the catalog. It always
-passes, too, and names no service, since others may read it."""
+"""Marks a node whose agent lacks permission to update some of its services in the catalog. It
+always passes, and names no service, because other tokens may read it."""
 SCRIPTS_OFF = "Scripts are disabled on this agent; to enable, set checks.scripts in its configuration"
-"""Output of a check that would run a program, on an agent that does not allow it."""
+"""Output of a script check on an agent that has scripts disabled."""
 IN_CONTAINER = ("docker", "exec")
-"""The first words of a script that runs in a container. Consul has a kind of its own for that."""
+"""Command prefix of a script that runs in a container: the equivalent of Consul's Docker check."""
 _CERTIFICATE = ("tls_skip_verify", "tls_server_name", "tls_ca_file")
 
 
@@ -41,23 +41,23 @@ def split_port(text: str) -> tuple[int, str]:
     if not port.isascii() or not port.isdigit() or not 1 <= int(port) <= 65535:
         raise ValueError("has no port from 1 to 65535")
     if slash and protocol not in ("tcp", "udp"):
-        raise ValueError("names another protocol than tcp and udp")
+        raise ValueError("has a protocol other than tcp or udp")
     return int(port), protocol or "tcp"
 
 
 URL = Form(
-    "a URL with http:// or https://", lambda text: None if re.match(r"https?://[^/\s]+", text) else "has another form"
+    "a URL with http:// or https://", lambda text: None if re.match(r"https?://[^/\s]+", text) else "invalid format"
 )
 _METHOD = Form(
     "an HTTP method such as GET or HEAD",
-    lambda text: None if re.fullmatch(r"[A-Z-]{1,32}", text) else "has another form",
+    lambda text: None if re.fullmatch(r"[A-Z-]{1,32}", text) else "invalid format",
 )
 _FREE_ID = Form(
-    "a text other than serfHealth", lambda text: "is the cluster's own check" if text in RESERVED_CHECKS else None
+    "a string other than serfHealth", lambda text: "reserved for the node check" if text in RESERVED_CHECKS else None
 )
 UNIT = Form(
-    "a unit's name such as nginx.service",
-    lambda text: None if re.fullmatch(r"[A-Za-z0-9:_.\\@][A-Za-z0-9:_.\\@-]*", text) else "has another form",
+    "a unit name such as nginx.service",
+    lambda text: None if re.fullmatch(r"[A-Za-z0-9:_.\\@][A-Za-z0-9:_.\\@-]*", text) else "invalid format",
 )
 PORT = Form("a port such as 5432 or 53/udp", raised_by(split_port))
 GRPC = Form("host:port or host:port/service", lambda text: HOST_PORT.find_fault(text.partition("/")[0]))
@@ -69,24 +69,23 @@ class Kind(NamedTuple):
     name: str
     """The type of the check in the catalog, and the name of the agent's function that runs it."""
     target: Field
-    """The field that says what is checked. Setting it chooses this kind."""
+    """The field that holds the check's target. Setting it selects this kind."""
     metavar: str
     """Placeholder for the value of that field in the help of `coordctl`."""
     result: str
     """Describes when the check passes, warns or is critical."""
     about_host: bool
-    """Whether the check reveals which processes or files the host has. Then it can't be registered
-    over HTTP, unless the agent's settings allow it. There is no default, so that no new kind
-    forgets it."""
+    """Whether the check reveals the host's processes or files. Such a check can only be registered
+    over HTTP if the agent's settings allow it. There is no default, so every new kind must
+    decide."""
     limits: tuple[float, float] | None = None
-    """For a figure in percent: the default limits above which the check warns and is critical."""
+    """For a percentage metric: the default warning and critical thresholds."""
     options: tuple[str, ...] = ()
-    """More fields that this kind reads, besides those that all checks have."""
+    """Fields that this kind reads in addition to the common ones."""
     repeated: bool = True
     """Whether the check runs once in each interval."""
     files_only: bool = False
-    """Accept the check only from files on the host. Clients that may register services could do
-    harm with it."""
+    """Whether the check is only accepted from local files, because API clients could abuse it."""
 
     @property
     def field(self) -> str:
@@ -98,7 +97,7 @@ _DEFAULTS: dict[str, Any] = {field.name: field.default for field in msgspec.stru
 
 
 def _field(name: str, consul: str, help: str, option: str = "", **facts: Any) -> Field:
-    """Return a field of CheckSpec. `consul` is "" if Consul's definitions have none of this form."""
+    """Describe a field of CheckSpec. `consul` is "" if Consul has no field of the same form."""
     return Field(name, _TYPES[name], Setting(help=help, default=_DEFAULTS[name], **facts), consul, option=option)
 
 
@@ -120,7 +119,7 @@ def _metric_kind(
 KINDS: tuple[Kind, ...] = (
     Kind(
         "http",
-        _field("http", "HTTP", "URL to ask", form=URL),
+        _field("http", "HTTP", "URL to request", form=URL),
         "URL",
         "a status of 2xx passes, 429 warns, anything else is critical",
         about_host=False,
@@ -130,7 +129,7 @@ KINDS: tuple[Kind, ...] = (
         "tcp",
         _field("tcp", "TCP", "address that must accept a connection", form=HOST_PORT),
         "HOST:PORT",
-        "passes if the connection is accepted, and with `tls` the certificate",
+        "passes if the connection succeeds and, with `tls`, the certificate is valid",
         about_host=False,
         options=("tls", *_CERTIFICATE),
     ),
@@ -138,7 +137,7 @@ KINDS: tuple[Kind, ...] = (
         "udp",
         _field("udp", "UDP", "address that must not refuse a datagram", form=HOST_PORT),
         "HOST:PORT",
-        "critical if the host refuses the port; silence passes",
+        "critical if the port is unreachable; passes if there is no response",
         about_host=False,
         options=("body",),
     ),
@@ -147,11 +146,11 @@ KINDS: tuple[Kind, ...] = (
         _field(
             "grpc",
             "GRPC",
-            "server that speaks the gRPC health protocol, and which of its services; all if none is named",
+            "server that implements the gRPC health protocol, and optionally the service to check",
             form=GRPC,
         ),
         "HOST:PORT[/SERVICE]",
-        "passes if the answer is SERVING",
+        "passes if the response is SERVING",
         about_host=False,
         options=("tls", *_CERTIFICATE),
     ),
@@ -165,7 +164,7 @@ KINDS: tuple[Kind, ...] = (
     ),
     Kind(
         "h2ping",
-        _field("h2ping", "H2PING", "server that must answer a ping of HTTP/2", form=HOST_PORT),
+        _field("h2ping", "H2PING", "server that must answer an HTTP/2 ping", form=HOST_PORT),
         "HOST:PORT",
         "passes if the ping is answered",
         about_host=False,
@@ -176,12 +175,12 @@ KINDS: tuple[Kind, ...] = (
         _field(
             "ttl_ms",
             "TTL",
-            "the service reports at least this often; 0 for another kind of check",
+            "maximum time between the service's status updates; 0 for other kinds of checks",
             minimum=0,
             **_TIME,
         ),
         "DURATION",
-        "what the service reports (`coordctl checks pass`); critical once it has been silent for this long",
+        "the status that the service reports (`coordctl checks pass`); critical once the TTL expires",
         about_host=False,
         repeated=False,
     ),
@@ -196,7 +195,11 @@ KINDS: tuple[Kind, ...] = (
     ),
     Kind(
         "alias",
-        _field("alias_node", "AliasNode", "node of that service, if it is not this one; alone: the node itself"),
+        _field(
+            "alias_node",
+            "AliasNode",
+            "node of the aliased service if not this one; without `alias`, the node to mirror",
+        ),
         "NODE",
         "the worst status among the node's own checks",
         about_host=False,
@@ -204,46 +207,53 @@ KINDS: tuple[Kind, ...] = (
     ),
     Kind(
         "systemd",
-        _field("unit", "OSService", "unit of systemd that must be active", form=UNIT),
+        _field("unit", "OSService", "systemd unit that must be active", form=UNIT),
         "UNIT",
-        "passes while the unit is active, also while it reloads",
+        "passes while the unit is active, or reloading",
         about_host=False,
     ),
     Kind(
         "process",
         _field("process", "", "name of a process that must run on this host"),
         "NAME",
-        "passes while there is at least one",
+        "passes while at least one such process runs",
         about_host=True,
     ),
     Kind(
         "listener",
-        _field("listener", "", "port at which something on this host must listen; it is not connected to", form=PORT),
+        _field("listener", "", "local port that must have a listener; no connection is made", form=PORT),
         "PORT[/udp]",
         "passes while the port is open",
         about_host=False,
     ),
     _metric_kind(
-        "disk", "PATH", "path on the file system that must have space", "used", 85, 95, about_host=True, form=_ABSOLUTE
+        "disk",
+        "PATH",
+        "path on the file system whose usage is checked",
+        "used",
+        85,
+        95,
+        about_host=True,
+        form=_ABSOLUTE,
     ),
-    _metric_kind("memory", "", "look at the memory that is in use on this host", "used", 90, 95, about_host=False),
+    _metric_kind("memory", "", "check this host's memory usage", "used", 90, 95, about_host=False),
     _metric_kind(
-        "load", "", "look at this host's load over 5 minutes", "of its processors", 200, 500, about_host=False
+        "load", "", "check this host's 5-minute load average", "of its processors", 200, 500, about_host=False
     ),
 )
-"""If a definition of Consul sets several kinds, the first one in this order counts."""
+"""If a Consul definition sets several kinds, the first one in this order wins."""
 ABOUT_HOST = (*(kind.field for kind in KINDS if kind.about_host), "tls_ca_file")
-"""Fields whose checks reveal which processes and files a host has. Clients that may only register
-services over HTTP must not learn that."""
+"""Fields that let a check reveal a host's processes or files. Permission to register services over
+HTTP must not grant that."""
 
 _RESULTS: Mapping[str, Any] = {"unit": "results", "minimum": 0, "maximum": MAX_RESULTS}
 _SHARED = (
     _field("id", "CheckID", "the check's id; service:<id of the service> if empty", "check-id", form=_FREE_ID),
-    _field("name", "Name", "name shown to people", "check-name"),
-    _field("interval_ms", "Interval", "time between two runs", minimum=100, **_TIME),
-    _field("timeout_ms", "Timeout", "longest time that one run may take", "check-timeout", minimum=100, **_TIME),
-    _field("success_before_passing", "SuccessBeforePassing", "successes in a row before it passes again", **_RESULTS),
-    _field("failures_before_critical", "FailuresBeforeCritical", "failures in a row before it is critical", **_RESULTS),
+    _field("name", "Name", "display name", "check-name"),
+    _field("interval_ms", "Interval", "time between runs", minimum=100, **_TIME),
+    _field("timeout_ms", "Timeout", "timeout for each run", "check-timeout", minimum=100, **_TIME),
+    _field("success_before_passing", "SuccessBeforePassing", "consecutive successes before passing", **_RESULTS),
+    _field("failures_before_critical", "FailuresBeforeCritical", "consecutive failures before critical", **_RESULTS),
     _field(
         "status",
         "Status",
@@ -251,11 +261,11 @@ _SHARED = (
         "check-status",
         choices=("passing", "warning", "critical"),
     ),
-    _field("notes", "Notes", "text for people", "check-notes"),
+    _field("notes", "Notes", "free-form notes", "check-notes"),
     _field(
         "failures_before_warning",
         "FailuresBeforeWarning",
-        "failures in a row before a passing check warns; 0: it does not warn before it is critical",
+        "consecutive failures before a passing check warns; 0 skips the warning state",
         **_RESULTS,
     ),
     _field(
@@ -270,16 +280,16 @@ _SHARED = (
 
 _LIMIT: Mapping[str, Any] = {"unit": "%", "minimum": 0, "maximum": 100_000}
 _OPTIONS = (
-    _field("warning_above", "", "above this it warns; 0 for the kind's own limit", **_LIMIT),
-    _field("critical_above", "", "above this it is critical; 0 for the kind's own limit", **_LIMIT),
+    _field("warning_above", "", "warning threshold; 0 for the kind's default", **_LIMIT),
+    _field("critical_above", "", "critical threshold; 0 for the kind's default", **_LIMIT),
     _field("method", "Method", "method of the HTTP request", form=_METHOD),
     _field("headers", "Header", "headers of the HTTP request", "header"),
     _field("body", "Body", "body of the HTTP request, or the datagram for UDP"),
-    _field("follow_redirects", "", "ask again where a redirect points to, at most 10 times"),
-    _field("tls", "", "speak TLS"),
+    _field("follow_redirects", "", "follow up to 10 HTTP redirects"),
+    _field("tls", "", "use TLS"),
     _field("tls_skip_verify", "TLSSkipVerify", "accept any certificate"),
-    _field("tls_server_name", "TLSServerName", "name that the certificate must have; the host's if empty"),
-    _field("tls_ca_file", "", "file with the authorities to trust; the system's if empty", form=_ABSOLUTE),
+    _field("tls_server_name", "TLSServerName", "name to verify in the certificate; the host name if empty"),
+    _field("tls_ca_file", "", "file of trusted CA certificates; the system's CAs if empty", form=_ABSOLUTE),
 )
 """Settings that only some kinds read."""
 _ALWAYS_ACCEPTED = frozenset({"method", "headers", "body", "tls_skip_verify"})
@@ -292,10 +302,10 @@ SETTINGS: Mapping[str, Field] = {name: _ALL[name] for name in CheckSpec.__struct
 
 
 def kinds_of(values: Callable[[str], object]) -> list[Kind]:
-    """Return the kinds that these values choose. `values` returns the value of a field. A field
-    that is an option of a chosen kind does not choose one itself."""
-    given = [kind for kind in KINDS if values(kind.field)]
-    return [kind for kind in given if all(kind.field not in other.options for other in given)]
+    """Return the kinds that a definition selects. `values` looks up a field by name. A field that
+    is an option of a selected kind does not select a kind itself."""
+    selected = [kind for kind in KINDS if values(kind.field)]
+    return [kind for kind in selected if all(kind.field not in other.options for other in selected)]
 
 
 def kind_of(spec: CheckSpec) -> Kind:
@@ -307,27 +317,28 @@ def kind_of(spec: CheckSpec) -> Kind:
 
 
 def without_unread(spec: CheckSpec) -> CheckSpec:
-    """Return the check without options that its kind does not read. Consul accepts them for every
-    kind."""
+    """Reset the options that the check's kind does not use. Consul accepts them for every kind."""
     read = kind_of(spec).options
-    return msgspec.structs.replace(spec, **{one.name: one.setting.default for one in _OPTIONS if one.name not in read})
+    return msgspec.structs.replace(
+        spec, **{option.name: option.setting.default for option in _OPTIONS if option.name not in read}
+    )
 
 
 def limits_of(spec: CheckSpec) -> tuple[float, float]:
-    """Return the percentages above which a check warns and is critical."""
+    """Return the check's warning and critical thresholds, in percent."""
     warning, critical = kind_of(spec).limits or (0.0, 0.0)
     return spec.warning_above or warning, spec.critical_above or critical
 
 
 def _conflicts(table: Any) -> Iterator[tuple[str, str]]:
-    given = kinds_of(partial(getattr, table))
-    if len(given) != 1:
+    selected = kinds_of(partial(getattr, table))
+    if len(selected) != 1:
         yield KINDS[0].field, "is not the only kind of check: " + _ONE_KIND
         return
-    for one in _OPTIONS:
-        unread = one.name not in given[0].options and getattr(table, one.name) != one.setting.default
-        if unread and one.name not in _ALWAYS_ACCEPTED:
-            yield one.name, f"has no effect on a check of the kind {given[0].name}"
+    for option in _OPTIONS:
+        unused = option.name not in selected[0].options and getattr(table, option.name) != option.setting.default
+        if unused and option.name not in _ALWAYS_ACCEPTED:
+            yield option.name, f"has no effect on a check of the kind {selected[0].name}"
 
 
 # --- as a table in a file ---------------------------------------------------------------------------------------------
@@ -348,7 +359,7 @@ def spec_of(table: CheckTable) -> CheckSpec:
 
 
 def find_fault(spec: CheckSpec) -> str | None:
-    """Return why a check can't be run, or None. It is judged like one in a file."""
+    """Validate a check as if it came from a file, and return the error or None."""
     values = {name: getattr(spec, name) for name in SETTINGS}
     try:
         build(CheckTable, {k: list(v) if isinstance(v, tuple) else v for k, v in values.items()}, "")

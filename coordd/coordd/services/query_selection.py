@@ -1,4 +1,4 @@
-"""Chooses instances for a prepared query, in servers and agents alike."""
+"""Selects the instances that match a prepared query. Used by both servers and agents."""
 
 from collections.abc import Mapping
 
@@ -11,12 +11,12 @@ def chosen(query: PreparedQuery, health: Health) -> tuple[HealthEntry, ...]:
 
 
 def fault(query: PreparedQuery, entry: HealthEntry) -> str:
-    """Return why the query does not choose this instance, or "" if it does."""
-    refused = ("warning", "critical") if query.only_passing else ("critical",)
+    """Return why the query excludes this instance, or "" if it matches."""
+    excluded = ("warning", "critical") if query.only_passing else ("critical",)
     service = entry.service.service
-    for one in entry.checks:
-        if one.check.status in refused and one.check.id not in query.ignore_checks:
-            return f"{one.check.status}: {one.check.id}"
+    for check_info in entry.checks:
+        if check_info.check.status in excluded and check_info.check.id not in query.ignore_checks:
+            return f"{check_info.check.status}: {check_info.check.id}"
     if not _has_tags(query.tags, service.tags):
         return "has other tags than the query wants"
     if not _has_all(query.node_meta, entry.node.meta):
@@ -25,9 +25,9 @@ def fault(query: PreparedQuery, entry: HealthEntry) -> str:
 
 
 def _has_tags(wanted: tuple[str, ...], tags: tuple[str, ...]) -> bool:
-    """Return whether the tags are as wanted. Upper and lower case don't matter."""
-    there = {tag.lower() for tag in tags}
-    return all((tag.removeprefix("!").lower() in there) is not tag.startswith("!") for tag in wanted)
+    """Return whether all wanted tags are present and all `!` tags are absent, ignoring case."""
+    present = {tag.lower() for tag in tags}
+    return all((tag.removeprefix("!").lower() in present) is not tag.startswith("!") for tag in wanted)
 
 
 def _has_all(wanted: Mapping[str, str], meta: Mapping[str, str]) -> bool:

@@ -1,14 +1,14 @@
-"""Fills in the template of a prepared query for the name that was asked for.
+"""Renders a prepared query template for the requested name.
 
 With a template `geo-` whose service is `${name.suffix}`, the name `geo-web` gives the service
-`web`. Texts may contain `${…}` with one of
+`web`. Strings may contain `${…}` with one of
 
-    name.full   name.prefix   name.suffix     the name asked for; the template's own name; what follows it
-    match(n)                                  group n of the template's regular expression, 0 for the whole match, or ""
+    name.full   name.prefix   name.suffix     the requested name; the template's name; the remainder
+    match(n)                                  group n of the template's regular expression (0: whole match), or ""
     agent.segment                             always ""
     "text"   12   40 + 2                      constants; numbers can be combined with + - * / %
 
-and `$${` for the characters `${`.
+`$${` is an escape for a literal `${`.
 """
 
 import re
@@ -22,7 +22,7 @@ from coordd.messages.prepared_query import PreparedQuery
 
 MAX_LENGTH = 1024
 _MAX_CALLS = 100
-"""Limit for one text. Calls may be nested."""
+"""Maximum function calls per string, including nested ones."""
 
 _TOKEN = re.compile(r'\s*(?:(?P<word>[A-Za-z_][\w.]*)|(?P<number>[0-9]+)|"(?P<text>[^"]*)"|(?P<sign>[^\s]))')
 _INTEGER = re.compile("-?[0-9]{1,18}")
@@ -38,7 +38,7 @@ _END = "end of string"
 
 
 def fill(query: PreparedQuery, name: str) -> PreparedQuery:
-    """Return the query for this name. Raises: InvalidError, which names the faulty text."""
+    """Render the template for this name. Raises: InvalidError, which names the invalid string."""
     groups = compile_pattern(query.regexp).groups(name) if query.regexp else ()
     values = {
         "name.full": name,
@@ -57,11 +57,11 @@ def fill(query: PreparedQuery, name: str) -> PreparedQuery:
         except InvalidError as error:
             raise InvalidError(f"Bad format '{value}' in Service.{where}: {error.text}") from error
 
-    def strings(given: tuple[str, ...], where: str) -> tuple[str, ...]:
-        return tuple(text(one, f"{where}[{number}]") for number, one in enumerate(given))
+    def strings(templates: tuple[str, ...], where: str) -> tuple[str, ...]:
+        return tuple(text(template, f"{where}[{number}]") for number, template in enumerate(templates))
 
-    def table(given: dict[str, str], where: str) -> dict[str, str]:
-        return {key: text(value, f"{where}[{key}]") for key, value in given.items()}
+    def table(templates: dict[str, str], where: str) -> dict[str, str]:
+        return {key: text(value, f"{where}[{key}]") for key, value in templates.items()}
 
     tags = strings(query.tags, "Tags")
     return msgspec.structs.replace(
@@ -77,7 +77,7 @@ def fill(query: PreparedQuery, name: str) -> PreparedQuery:
 
 
 class _Text:
-    """Reads one text from left to right."""
+    """Interpolates one string, from left to right."""
 
     def __init__(self, text: str, values: dict[str, str], groups: tuple[str, ...]) -> None:
         self._text, self._values, self._groups = text, values, groups
@@ -97,7 +97,7 @@ class _Text:
         return "".join(parts) + self._text[self._at :]
 
     def _expression(self) -> str:
-        """Read an expression. `*`, `/` and `%` come before `+` and `-`."""
+        """Parse an expression. `*`, `/` and `%` bind tighter than `+` and `-`."""
         start, total = self._at, self._product()
         while sign := self._sign("+-"):
             total = self._reckoned(total, sign, self._product(), start)
@@ -110,12 +110,13 @@ class _Text:
         return product
 
     def _sign(self, signs: str) -> str:
-        """Take the next token if it is one of these signs. Otherwise return ""."""
-        found = _TOKEN.match(self._text, self._at)
-        if found is None or found.lastgroup != "sign" or found["sign"] not in signs:
+        """Consume and return the next token if it is one of these operators. Otherwise return
+        ""."""
+        match = _TOKEN.match(self._text, self._at)
+        if match is None or match.lastgroup != "sign" or match["sign"] not in signs:
             return ""
-        self._at = found.end()
-        return found["sign"]
+        self._at = match.end()
+        return match["sign"]
 
     def _reckoned(self, left: str, sign: str, right: str, start: int) -> str:
         if not (_INTEGER.fullmatch(left) and _INTEGER.fullmatch(right)):
@@ -152,14 +153,14 @@ class _Text:
         return self._groups[number] if 0 <= number < len(self._groups) else ""
 
     def _take(self, expected: str, fits: Callable[[str, str], bool]) -> tuple[str, str]:
-        """Take the next token. Returns its kind and its text."""
-        found = _TOKEN.match(self._text, self._at)
-        kind = (found.lastgroup or "") if found is not None else ""
-        token = found[kind] if found is not None else _END
-        if found is None or not fits(kind, token):
-            shown = token if found is None else f'"{token}"'
+        """Consume the next token, and return its kind and text."""
+        match = _TOKEN.match(self._text, self._at)
+        kind = (match.lastgroup or "") if match is not None else ""
+        token = match[kind] if match is not None else _END
+        if match is None or not fits(kind, token):
+            shown = token if match is None else f'"{token}"'
             raise self._fault(self._at, f"expected {expected} but found {shown}", "parse error at ")
-        self._at = found.end()
+        self._at = match.end()
         return kind, token
 
     def _fault(self, at: int, text: str, before: str = "") -> InvalidError:

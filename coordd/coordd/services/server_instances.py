@@ -1,5 +1,5 @@
-"""Shows the cluster's servers as instances of the service `consul`, which Consul's clients look
-for. If somebody registers a service with this name, that one is shown instead."""
+"""Presents the cluster's servers as instances of the service `consul`, which Consul clients look
+up. A registered service with that name takes precedence."""
 
 from coordd.messages.client import ServerInfo
 from coordd.messages.command import ServiceDefinition
@@ -8,9 +8,9 @@ from coordd.types import server_name
 
 SERVERS = "consul"
 CONSUL_VERSION = "1.21.0"
-"""The version of Consul's API that this agent follows. Programs decide by it what they send."""
+"""The Consul API version that the agent reports. Clients use it to decide which features to use."""
 PROTOCOL = {"ProtocolMin": 1, "ProtocolMax": 5, "ProtocolCur": 2}
-"""Versions of the protocol between Consul's own agents, which nothing here speaks."""
+"""Consul's Serf protocol versions. They are only reported: coordd does not implement Serf."""
 
 
 def server_entry(server: ServerInfo, node: NodeInfo | None = None, checks: tuple[CheckInfo, ...] = ()) -> HealthEntry:
@@ -26,12 +26,12 @@ def host_of(server: ServerInfo) -> str:
 
 
 def _meta(server: ServerInfo) -> dict[str, str]:
-    """Return the metadata of Consul's servers, for programs that look at the version."""
-    without_vote = "false" if server.voter else "true"
+    """Return the metadata that Consul servers have, for clients that check the version."""
+    non_voter = "false" if server.voter else "true"
     return {
-        "non_voter": without_vote,
+        "non_voter": non_voter,
         "raft_version": "3",
-        "read_replica": without_vote,
+        "read_replica": non_voter,
         "serf_protocol_current": str(PROTOCOL["ProtocolCur"]),
         "serf_protocol_max": str(PROTOCOL["ProtocolMax"]),
         "serf_protocol_min": str(PROTOCOL["ProtocolMin"]),

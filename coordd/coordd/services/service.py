@@ -1,5 +1,5 @@
-"""The fields of services, nodes and checks. Files, Consul's requests and replies, options of
-`coordctl`, its JSON, the example file and the tables in docs/agents.md are made from them."""
+"""The field schemas of services, nodes and checks. They drive service files, Consul requests and
+responses, `coordctl` options and JSON, the example file and the tables in docs/agents.md."""
 
 from collections.abc import Mapping
 from typing import Any, Literal, NamedTuple, TypeAlias
@@ -12,8 +12,8 @@ from coordd.settings.config import HOST, TEXT, UNSET, Setting
 from coordd.settings.formats import REMOTE
 
 Document: TypeAlias = Literal["agent", "entry", "flat", "node", "check"]
-"""The documents in which Consul's API shows these things: a service at its agent, as part of a node
-or a health entry, and in one flat document with its node; a node; a check."""
+"""The shapes in which Consul's API returns them: a service as its agent shows it (`agent`), nested
+in a node or health entry (`entry`) or flattened with its node (`flat`); a node; a check."""
 
 
 class Field(NamedTuple):
@@ -24,16 +24,18 @@ class Field(NamedTuple):
     setting: Setting
     """Meaning, default and limits of the value."""
     consul: str
-    """Name in Consul's documents. `Weights.Passing` is the field `Passing` of an object `Weights`.
-    With "", services and nodes do not have the field there."""
+    """Name in Consul's JSON. `Weights.Passing` is the field `Passing` of an object `Weights`. A
+    service or node field with "" does not appear there."""
     is_later: bool = False
-    """Whether the field is stored in `command.LaterFields`, as those since feature level 4 are."""
+    """Whether this is an extension field, stored in `command.LaterFields`. Fields added since
+    feature level 4 are."""
     option: str = ""
-    """Option of `coordctl services register`, if its name differs from that of the field."""
+    """The `coordctl services register` option, if its name differs from the field's."""
     by_hand: bool = True
-    """Whether our own files and `coordctl` have the field, and not only Consul's API."""
+    """Whether service files and `coordctl` support the field, in addition to Consul's API."""
     of_host: bool = False
-    """A service without any of these fields takes them from the agent's settings of the same names."""
+    """A service that sets none of these fields inherits them from the agent's settings of the same
+    names."""
     left_out: frozenset[Document] = frozenset()
     """Consul's documents that omit the field while it is empty."""
     null: frozenset[Document] = frozenset()
@@ -41,15 +43,17 @@ class Field(NamedTuple):
 
 
 def value_fault(table: tuple[Field, ...], values: Mapping[str, Any], *, bounded: bool = True) -> str | None:
-    """Return what is wrong with the first invalid value, or None. Fields that the table lacks
-    belong to a later version and are ignored. With `bounded` false, only types are checked, and not
-    limits and forms: what was registered before a field got its limits must stay readable."""
-    for one in table:
-        value = values.get(one.name, one.setting.default)
-        if fault := type_fault(one.kind, value):
-            return f"{one.name}: {fault}"
-        if bounded and (reason := one.setting.find_fault(value)) is not None:
-            return f"{one.name} = {value!r:.100}: must be {one.setting.allowed(one.kind)}{reason}"
+    """Return the error for the first invalid value, or None.
+
+    Unknown fields belong to a later version and are ignored. If `bounded` is false, only types are
+    checked, so that data registered before a field had limits stays readable.
+    """
+    for field in table:
+        value = values.get(field.name, field.setting.default)
+        if error := type_fault(field.kind, value):
+            return f"{field.name}: {error}"
+        if bounded and (reason := field.setting.find_fault(value)) is not None:
+            return f"{field.name} = {value!r:.100}: must be {field.setting.allowed(field.kind)}{reason}"
     return None
 
 
@@ -71,10 +75,12 @@ SERVICE: tuple[Field, ...] = (
     Field(
         "name",
         str,
-        Setting(help="the service's name; letters, digits and hyphens if DNS is to find it", default=UNSET, form=TEXT),
+        Setting(
+            help="the service's name; letters, digits and hyphens to be resolvable by DNS", default=UNSET, form=TEXT
+        ),
         "Name",
     ),
-    _text("id", "ID", "tells instances on one host apart; the name if empty"),
+    _text("id", "ID", "unique id of the instance on its node; the name if empty"),
     Field(
         "tags",
         tuple[str, ...],
@@ -88,15 +94,15 @@ SERVICE: tuple[Field, ...] = (
     Field(
         "port",
         int,
-        Setting(help="the port where it listens", default=0, unit="port", minimum=0, maximum=MAX_PORT),
+        Setting(help="the port it listens on", default=0, unit="port", minimum=0, maximum=MAX_PORT),
         "Port",
         left_out=frozenset({"entry"}),
     ),
-    Field("meta", dict[str, str], Setting(help="free metadata", default={}), "Meta", null=frozenset({"entry"})),
+    Field("meta", dict[str, str], Setting(help="arbitrary metadata", default={}), "Meta", null=frozenset({"entry"})),
     Field(
         "tagged_addresses",
         dict[str, tuple[str, int]],
-        Setting(help="more addresses with their ports, such as lan_ipv6", default={}),
+        Setting(help="additional addresses with their ports, such as lan_ipv6", default={}),
         "TaggedAddresses",
         by_hand=False,
         left_out=frozenset({"agent", "entry", "flat"}),
@@ -104,13 +110,13 @@ SERVICE: tuple[Field, ...] = (
     Field(
         "weight_passing",
         int,
-        Setting(help="its weight among SRV records", default=1, unit="weight", minimum=1, maximum=MAX_WEIGHT),
+        Setting(help="its weight in SRV records", default=1, unit="weight", minimum=1, maximum=MAX_WEIGHT),
         "Weights.Passing",
     ),
     Field(
         "weight_warning",
         int,
-        Setting(help="its weight while in state warning", default=1, unit="weight", minimum=0, maximum=MAX_WEIGHT),
+        Setting(help="its weight while its status is warning", default=1, unit="weight", minimum=0, maximum=MAX_WEIGHT),
         "Weights.Warning",
     ),
     Field(
@@ -122,7 +128,7 @@ SERVICE: tuple[Field, ...] = (
     _text(
         "region",
         "Locality.Region",
-        "the region where it is; without region and zone those of its agent",
+        "its region; the agent's region and zone apply if neither is set",
         is_later=True,
         of_host=True,
     ),
@@ -131,7 +137,7 @@ SERVICE: tuple[Field, ...] = (
         "failover",
         tuple[str, ...],
         Setting(
-            help="where DNS finds it while no instance here is healthy: dc2, or another-name@dc2, or tag.name@dc2",
+            help="DNS failover targets if no local instance is healthy: dc2, or another-name@dc2, or tag.name@dc2",
             default=(),
             form=REMOTE,
         ),
@@ -142,53 +148,53 @@ SERVICE: tuple[Field, ...] = (
 )
 
 NODE: tuple[Field, ...] = (
-    _text("node_id", "ID", "a UUID that stays when the node is renamed"),
+    _text("node_id", "ID", "a UUID that survives renaming the node"),
     _text("node", "Node", "its name"),
-    _text("address", "Address", "where others reach it"),
+    _text("address", "Address", "its advertised address"),
     Field(
         "tagged_addresses",
         dict[str, str],
-        Setting(help="more addresses", default={}),
+        Setting(help="additional addresses", default={}),
         "TaggedAddresses",
         null=frozenset({"node"}),
     ),
-    Field("meta", dict[str, str], Setting(help="free metadata", default={}), "Meta", null=frozenset({"node"})),
-    _text("region", "Locality.Region", "the region where it is", is_later=True),
+    Field("meta", dict[str, str], Setting(help="arbitrary metadata", default={}), "Meta", null=frozenset({"node"})),
+    _text("region", "Locality.Region", "its region", is_later=True),
     _text("zone", "Locality.Zone", "the zone within that region", is_later=True),
     _text("agent_version", "", "version of its coordd-agent", is_later=True),
 )
 
 CHECK: tuple[Field, ...] = (
-    _text("id", "CheckID", "tells the checks of one node apart"),
-    _text("name", "Name", "its name for people"),
+    _text("id", "CheckID", "unique id of the check on its node"),
+    _text("name", "Name", "its display name"),
     _text("status", "Status", "passing, warning or critical"),
-    _text("notes", "Notes", "text for people"),
-    _text("output", "Output", "what its last run said"),
+    _text("notes", "Notes", "free-form notes"),
+    _text("output", "Output", "output of its last run"),
     _text("service_id", "ServiceID", "the service that it belongs to; the node if empty"),
     _text("type", "Type", "its kind"),
-    _text("interval", "Interval", "time between two runs"),
-    _text("timeout", "Timeout", "longest time that one run may take"),
+    _text("interval", "Interval", "time between runs"),
+    _text("timeout", "Timeout", "timeout for each run"),
 )
-"""Fields in the catalog. An agent makes a check from `coordd.services.check_kinds.SETTINGS`."""
+"""A check's fields in the catalog. Check definitions use `coordd.services.check_kinds.SETTINGS`."""
 
-LATER = tuple(one for one in SERVICE if one.is_later)
+LATER = tuple(field for field in SERVICE if field.is_later)
 
 
 class Described(NamedTuple):
-    """A service as commands and replies hold it."""
+    """A service in the form that commands and responses use."""
 
     definition: ServiceDefinition
     later: dict[str, FieldValue]
-    """The later fields, without those that have their default."""
+    """The extension fields that differ from their defaults."""
 
 
 def describe(values: Mapping[str, Any]) -> Described:
-    """Return the service with these values, by field name. Its id is its name if there is none."""
-    first = {one.name: values[one.name] for one in SERVICE if not one.is_later and one.name in values}
+    """Build a service from values by field name. The id defaults to the name."""
+    core = {field.name: values[field.name] for field in SERVICE if not field.is_later and field.name in values}
     later = {one.name: values[one.name] for one in LATER if values.get(one.name) not in (None, one.setting.default)}
-    return Described(ServiceDefinition(**{**first, "id": values["id"] or values["name"]}), later)
+    return Described(ServiceDefinition(**{**core, "id": values["id"] or values["name"]}), later)
 
 
 def with_defaults(later: Mapping[str, FieldValue], table: tuple[Field, ...] = SERVICE) -> dict[str, FieldValue]:
-    """Return all later fields by name, including those that have their default."""
-    return {one.name: later.get(one.name, one.setting.default) for one in table if one.is_later}
+    """Return all extension fields by name, with defaults filled in."""
+    return {field.name: later.get(field.name, field.setting.default) for field in table if field.is_later}

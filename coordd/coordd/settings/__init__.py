@@ -1,1 +1,1 @@
-"""Settings of all programs: how files and environment variables are read, and what a value may be."""
+"""Configuration for all programs: loading from files and environment variables, and validation."""

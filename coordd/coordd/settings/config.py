@@ -1,5 +1,4 @@
-"""Loads settings from TOML files. The result is a frozen object, or one sentence that says what is
-wrong with the file.
+"""Loads settings from TOML files into frozen objects, with one-line errors for invalid files.
 
     @table
     class Settings:
@@ -9,18 +8,19 @@ wrong with the file.
     load(Settings, Path("server.toml")).retries
     # ConfigError: server.toml: retries = 11: must be a whole number from 1 to 10 (line 2)
 
-A *table* is a class with the decorator `@table`. Each field is a `setting(...)`, from which loading,
-errors, documentation and tests all follow. It may be
+A *table* is a class decorated with `@table`. Each field is a `setting(...)`, which drives loading,
+errors, documentation and tests. A field's type is one of:
 
 - `str`, `int`, `float`, `bool`, `Path`, `tuple[str, ...]` or `dict[str, str]`,
 - another table (`[raft]`),
 - any of these `| None`,
 - a `tuple` of tables (`[[servers]]`),
-- `Table | tuple[str, ...]`, where a list of texts may take the place of the table.
+- `Table | tuple[str, ...]`, which accepts a list of strings instead of the table.
 
-Unknown keys are refused, with the nearest known one in the text. A table can check how its settings
-fit together in a method `conflicts()`. Relative paths begin at the folder of the file. Servers and
-agents call `coordd.settings.environment`, where environment variables override the file.
+Unknown keys are rejected, and the error suggests the closest known key. A table can define
+`conflicts()` to validate combinations of settings. Relative paths are resolved against the file's
+directory. Servers and agents load through `coordd.settings.environment`, which lets environment
+variables override the file.
 """
 
 import codecs
@@ -45,14 +45,14 @@ from coordd.settings.formats import Form
 
 MAX_FILE_BYTES = 1024 * 1024
 UNSET: Any = dataclasses.MISSING
-"""The default of a setting that is required."""
+"""Sentinel default that marks a setting as required."""
 
 T = TypeVar("T")
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Setting:
-    """The description of one setting, apart from its name and type."""
+    """A setting's help text, default and constraints."""
 
     help: str
     default: Any = UNSET
@@ -63,14 +63,14 @@ class Setting:
     choices: tuple[str, ...] = ()
     form: Form | None = None
     secret: bool = False
-    """Never show the value in the text of an error."""
+    """If true, error messages never include the value."""
 
     @property
     def required(self) -> bool:
         return self.default is UNSET
 
     def allowed(self, kind: Any) -> str:
-        """Return what the value may be, as the end of a sentence "must be …"."""
+        """Describe the valid values, as the end of the sentence "must be …"."""
         if self.choices:
             return "one of " + ", ".join(self.choices)
         if self.form is not None:
@@ -83,7 +83,8 @@ class Setting:
         return f"{words} ({self.unit})" if self.unit else words
 
     def find_fault(self, value: Any) -> str | None:
-        """Return why a value is not allowed, "" if `allowed` says it all, or None."""
+        """Return None if the value is valid, otherwise a suffix for the error message, which may be
+        ""."""
         if not _in_range(self, value):
             return ""
         if self.form is None or value == self.default:
@@ -93,13 +94,13 @@ class Setting:
 
 
 _KIND_WORDS: dict[Any, str] = {
-    str: "a text",
+    str: "a string",
     int: "a whole number",
     float: "a number",
     bool: "true or false",
     Path: "a path",
-    tuple[str, ...]: "a list of texts",
-    dict[str, str]: "a table of texts",
+    tuple[str, ...]: "a list of strings",
+    dict[str, str]: "a table of strings",
 }
 
 
@@ -114,8 +115,8 @@ def setting(
     form: Form | None = None,
     secret: bool = False,
 ) -> Any:
-    """Define one field of a table, which is required without `default`."""
-    described = Setting(
+    """Define a field of a table. The setting is required unless it has a `default`."""
+    spec = Setting(
         help=help,
         default=default,
         unit=unit,
@@ -125,7 +126,7 @@ def setting(
         form=form,
         secret=secret,
     )
-    return _as_field(described)
+    return _as_field(spec)
 
 
 def _as_field(described: Setting) -> Any:
@@ -142,8 +143,9 @@ def table(cls: type[T]) -> type[T]:
 
 
 def make_table(name: str, settings: Iterable[tuple[str, Any, Setting]], **members: Any) -> Any:
-    """Create a table from descriptions of its settings, and further `members`."""
-    fields = [(key, kind, _as_field(described)) for key, kind, described in settings]
+    """Create a table class from (name, type, setting) triples, with `members` as extra
+    attributes."""
+    fields = [(key, kind, _as_field(spec)) for key, kind, spec in settings]
     return dataclasses.make_dataclass(name, fields, frozen=True, kw_only=True, namespace=members)
 
 
@@ -157,28 +159,28 @@ class Row:
 
 
 def describe(cls: type) -> tuple[Row, ...]:
-    """Return all settings of a table and of the tables in it, in the order of the source."""
+    """Return all settings of a table and its nested tables, in definition order."""
     return tuple(_rows(cls, ""))
 
 
 def differences(earlier: T, later: T) -> tuple[str, ...]:
-    """Return the dotted keys of the settings in which two tables of one class differ. A list of
+    """Return the dotted keys whose values differ between two tables of the same class. A list of
     tables counts as one setting."""
-    found: list[str] = []
+    keys: list[str] = []
     for name, (kind, _) in _fields(type(earlier)).items():
         old, new = getattr(earlier, name), getattr(later, name)
         inner, many = _table_type(kind)
         if inner is not None and not many and type(old) is type(new) is inner:
-            found += [f"{name}.{key}" for key in differences(old, new)]
+            keys += [f"{name}.{key}" for key in differences(old, new)]
         elif old != new:
-            found.append(name)
-    return tuple(found)
+            keys.append(name)
+    return tuple(keys)
 
 
 def _rows(cls: type, prefix: str) -> Iterator[Row]:
-    for name, (kind, described) in _fields(cls).items():
+    for name, (kind, spec) in _fields(cls).items():
         inner, many = _table_type(kind)
-        yield Row(prefix + name, kind, described)
+        yield Row(prefix + name, kind, spec)
         if inner is not None:
             yield from _rows(inner, f"{prefix}{name}[]." if many else f"{prefix}{name}.")
 
@@ -204,7 +206,7 @@ def _table_type(kind: Any) -> tuple[type | None, bool]:
 
 
 def is_table(kind: Any) -> bool:
-    """Return whether a setting is always a table. Then only the settings in it have values."""
+    """Return whether this type is always a nested table, and so has no value of its own."""
     inner, many = _table_type(kind)
     return inner is not None and not many and not _may_be_strings(kind)
 
@@ -214,7 +216,7 @@ def _may_be_strings(kind: Any) -> bool:
 
 
 def _bare(kind: Any) -> Any:
-    """Return `X` for `X | None`. None is the value of such a setting if it is not given."""
+    """Return `X` for `X | None`."""
     return typing.get_args(kind)[0] if isinstance(kind, types.UnionType) else kind
 
 
@@ -222,14 +224,14 @@ def _bare(kind: Any) -> Any:
 
 
 class Given(NamedTuple):
-    """The value of a setting that does not come from the file."""
+    """A value that overrides the file, and its source, such as an environment variable."""
 
     value: Any
     source: str
 
 
 def load(cls: type[T], path: Path, given: Mapping[str, Given] = MappingProxyType({})) -> T:
-    """Read a file. `given` holds settings by dotted key, which override it. Raises: ConfigError."""
+    """Load a file, applying `overrides` by dotted key. Raises: ConfigError."""
     text = read_text(path, "TOML")
     return _Builder(cls, str(path), path.parent, text, given).table(cls, _parse(text, path), "")
 
@@ -247,19 +249,19 @@ def _parse(text: str, path: Path) -> dict[str, Any]:
 
 
 def _with_character(fault: str, text: str) -> str:
-    """Add to an error of the parser which odd character it is about, if it is about one."""
-    place = re.search(r"at line (\d+), column (\d+)", fault)
+    """Append a hint to a parser error if a confusable character caused it."""
+    location = re.search(r"at line (\d+), column (\d+)", fault)
     position = len(text)  # "at end of document"
-    if place is not None:
-        before = text.split("\n")[: int(place[1]) - 1]
-        position = sum(len(line) + 1 for line in before) + int(place[2]) - 1
-    found = character_fault(text, position)
-    return f"{fault}: {found}" if found else fault
+    if location is not None:
+        before = text.split("\n")[: int(location[1]) - 1]
+        position = sum(len(line) + 1 for line in before) + int(location[2]) - 1
+    hint = character_fault(text, position)
+    return f"{fault}: {hint}" if hint else fault
 
 
 def read_text(path: Path, form: str, encoding: str = "") -> str:
-    """Read a text file as editors save it: UTF-8, UTF-16 or `encoding`, with or without a byte
-    order mark. `form` names the expected format in errors. Raises: ConfigError."""
+    """Read a text file in UTF-8, UTF-16 or `encoding`, with or without a byte order mark. `form`
+    names the expected format in errors. Raises: ConfigError."""
     content = read_bytes(path, MAX_FILE_BYTES)
     try:
         return decode_text(content)
@@ -272,26 +274,26 @@ def read_text(path: Path, form: str, encoding: str = "") -> str:
 
 
 def read_bytes(path: Path, maximum: int) -> bytes:
-    """Return the content of a file. Raises: ConfigError, also if it has more than `maximum` bytes."""
+    """Read a file. Raises: ConfigError if it is unreadable or larger than `maximum` bytes."""
     try:
         with path.open("rb") as file:
             content = file.read(maximum + 1)
     except OSError as error:
         raise ConfigError(f"{path}: can't be read: {os.strerror(error.errno or 0).lower()}") from error
     if len(content) > maximum:
-        raise ConfigError(f"{path}: is larger than {maximum} bytes, which no such file should be")
+        raise ConfigError(f"{path}: is larger than {maximum} bytes; check the path")
     return content
 
 
 def decode_text(content: bytes) -> str:
-    """Decode the content of a text file and make all line ends "\\n". Raises: UnicodeDecodeError."""
+    """Decode a text file and normalize its line endings. Raises: UnicodeDecodeError."""
     text = content.decode(_encoding(content)).removeprefix("\ufeff")
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
 def _encoding(content: bytes) -> str:
-    """Return the encoding of a text. All formats read here begin with an ASCII character, which has
-    a zero byte beside it in UTF-16."""
+    """Detect the encoding. All supported formats start with an ASCII character, which UTF-16 pads
+    with a zero byte."""
     if content.startswith(codecs.BOM_UTF16_LE) or content[1:2] == b"\0":
         return "utf-16-le"
     if content.startswith(codecs.BOM_UTF16_BE) or content[:1] == b"\0":
@@ -306,14 +308,14 @@ def build(
     directory: Path | None = None,
     given: Mapping[str, Given] = MappingProxyType({}),
 ) -> T:
-    """Create a table from values as TOML gives them. Errors name `source`, and relative paths begin
-    at `directory`. For `given` see `load`. Raises: ConfigError."""
+    """Build a table from parsed TOML values. Errors name `source`, and relative paths are resolved
+    against `directory`. `overrides` is as in `load`. Raises: ConfigError."""
     return _Builder(cls, source, directory or Path(), given=given).table(cls, values, "")
 
 
 def from_text(kind: Any, text: str) -> Any:
-    """Convert the text of an environment variable or option to the type `kind`. One that does not
-    fit is returned unchanged, so that `build` refuses it with the usual error."""
+    """Convert the value of an environment variable or flag to the type `kind`. An invalid value is
+    returned unchanged, so that `build` rejects it with the usual error."""
     kind = tuple[str, ...] if _may_be_strings(kind) else _bare(kind)
     if kind is bool:
         return {"true": True, "1": True, "false": False, "0": False}.get(text.lower(), text)
@@ -332,8 +334,8 @@ def from_text(kind: Any, text: str) -> Any:
 
 
 def _row_from_text(cls: type, text: str) -> dict[str, Any]:
-    """Convert `name=s1 raft_address=s1:8310` to a table, or `s1:8311@KEY` for one with an address
-    and a public key."""
+    """Parse `name=s1 raft_address=s1:8310` into a table. A table with an address and a public key
+    also accepts `s1:8311@KEY`."""
     fields, words = _fields(cls), text.split()
     if (
         len(words) == 1
@@ -353,7 +355,7 @@ def _pairs(words: Iterable[str]) -> dict[str, str]:
 
 
 class _Builder:
-    """Creates a table from values and checks them on the way."""
+    """Builds a table from values, validating each one."""
 
     def __init__(
         self,
@@ -363,7 +365,7 @@ class _Builder:
         text: str = "",
         given: Mapping[str, Given] = MappingProxyType({}),
     ) -> None:
-        """`text` is the TOML file from which the values come, if any. Errors tell the line in it."""
+        """`text` is the TOML source, if there is one. It is used to add line numbers to errors."""
         self._text = text
         self._given = given
         self._root = root
@@ -374,7 +376,9 @@ class _Builder:
         fields = _fields(cls)
         if not isinstance(values, Mapping):
             raise self._error(prefix.rstrip("."), f"= {values!r}: must be a table")
-        values = {key if key in fields or key.lower() in values else key.lower(): one for key, one in values.items()}
+        values = {
+            key if key in fields or key.lower() in values else key.lower(): value for key, value in values.items()
+        }
         for former in values.keys() & FORMER_NAMES.keys():
             if (current := FORMER_NAMES[former]) in fields:
                 if current in values:
@@ -384,28 +388,28 @@ class _Builder:
         for key in values:
             if key not in fields:
                 raise self._unknown(prefix, key, fields)
-        given = {}
-        for name, (kind, described) in fields.items():
+        arguments = {}
+        for name, (kind, spec) in fields.items():
             if name in values:
-                given[name] = self._value(kind, described, values[name], prefix + name)
-            elif described.required:
-                raise self._error(prefix + name, f"is missing: {described.help}; must be {described.allowed(kind)}")
-        built = cls(**given)
+                arguments[name] = self._value(kind, spec, values[name], prefix + name)
+            elif spec.required:
+                raise self._error(prefix + name, f"is missing: {spec.help}; must be {spec.allowed(kind)}")
+        built = cls(**arguments)
         conflicts: Callable[[], Iterable[tuple[str, str]]] = getattr(built, "conflicts", tuple)
         for key, sentence in conflicts():
             raise self._error(prefix + key, sentence)
         return built
 
     def _given_in(self, prefix: str, values: Mapping[str, Any], fields: Iterable[str]) -> dict[str, Any]:
-        """Return what overrides `values` in this table: settings, and tables in which some settings
-        are given."""
-        found = {}
+        """Return the overrides for this table, including nested tables that contain an overridden
+        setting."""
+        overrides = {}
         for name in fields:
-            if (one := self._given.get(prefix + name)) is not None:
-                found[name] = one.value
+            if (override := self._given.get(prefix + name)) is not None:
+                overrides[name] = override.value
             elif any(key.startswith(f"{prefix}{name}.") for key in self._given):
-                found[name] = values[name] if isinstance(values.get(name), Mapping) else {}
-        return found
+                overrides[name] = values[name] if isinstance(values.get(name), Mapping) else {}
+        return overrides
 
     def _value(self, kind: Any, described: Setting, value: Any, key: str) -> Any:
         inner, many = _table_type(kind)
@@ -417,14 +421,14 @@ class _Builder:
             return self.table(inner, value, key + ".")
         if not isinstance(value, list):
             raise self._error(key, f"= {value!r}: must be a list of tables, written [[{key}]]")
-        return tuple(self.table(inner, one, f"{key}[{number}].") for number, one in enumerate(value))
+        return tuple(self.table(inner, item, f"{key}[{number}].") for number, item in enumerate(value))
 
     def _plain(self, kind: Any, described: Setting, value: Any, key: str) -> Any:
         converted = _convert(_bare(kind), value)
-        fault = "" if converted is UNSET else described.find_fault(converted)
-        if fault is not None:
+        problem = "" if converted is UNSET else described.find_fault(converted)
+        if problem is not None:
             shown = "…" if described.secret else repr(value)
-            raise self._error(key, f"= {shown}: must be {described.allowed(kind)}{fault}")
+            raise self._error(key, f"= {shown}: must be {described.allowed(kind)}{problem}")
         return self._directory / os.path.expanduser(converted) if isinstance(converted, Path) else converted
 
     def _unknown(self, prefix: str, key: str, fields: Mapping[str, object]) -> ConfigError:
@@ -434,11 +438,16 @@ class _Builder:
         return self._error(prefix + key, f"is not a known setting; the nearest is {near}")
 
     def _error(self, key: str, sentence: str) -> ConfigError:
-        given = next(
-            (one.source for name, one in self._given.items() if re.match(rf"{re.escape(name)}(?![\w-])", key)), ""
+        source = next(
+            (
+                override.source
+                for name, override in self._given.items()
+                if re.match(rf"{re.escape(name)}(?![\w-])", key)
+            ),
+            "",
         )
-        if given:
-            return ConfigError(f"{given}: {key} {sentence}")
+        if source:
+            return ConfigError(f"{source}: {key} {sentence}")
         line = _line_of(key.lower(), self._text)
         return ConfigError(f"{self._source}: {key} {sentence}{f' (line {line})' if line else ''}")
 
@@ -448,20 +457,20 @@ _KEY = re.compile(r"\s*([\w.\"' -]+?)\s*=")
 
 
 def _line_of(key: str, text: str) -> int:
-    """Return the line of a dotted key such as `services[0].port` in a TOML file, or that of its
-    table, or 0."""
+    """Return the line number of a dotted key such as `services[0].port`, falling back to the line
+    of its table, or 0."""
     lines: dict[str, int] = {}
     counts: dict[str, int] = {}
-    table, in_text = "", False
+    table, in_string = "", False
     for number, line in enumerate(text.lower().split("\n"), 1):
-        was_in_text, in_text = in_text, in_text ^ bool((line.count('"""') + line.count("'''")) % 2)
-        if was_in_text:
+        was_in_string, in_string = in_string, in_string ^ bool((line.count('"""') + line.count("'''")) % 2)
+        if was_in_string:
             continue
         if header := _HEADER.match(line):
-            *above, name = _names(header[2])
+            *parents, name = _names(header[2])
             table = ""
-            for one in above:  # a list of tables stands for its last one
-                table = f"{table}.{one}".lstrip(".")
+            for parent in parents:  # the name of an array of tables refers to its last element
+                table = f"{table}.{parent}".lstrip(".")
                 table += f"[{counts[table]}]" if table in counts else ""
             table = f"{table}.{name}".lstrip(".")
             if header[1] == "[[":
@@ -469,29 +478,30 @@ def _line_of(key: str, text: str) -> int:
                 table += f"[{counts[table]}]"
             lines[table] = number
         elif assignment := _KEY.match(line):
-            *above, name = *filter(None, [table]), *_names(assignment[1])
+            *parents, name = *filter(None, [table]), *_names(assignment[1])
             for spelling in (name, FORMER_NAMES.get(name, name)):
-                lines.setdefault(".".join([*above, spelling]), number)
+                lines.setdefault(".".join([*parents, spelling]), number)
     while key and key not in lines:
         key = key[: max(key.rfind("."), key.rfind("["), 0)]
     return lines.get(key, 0)
 
 
 def _names(dotted: str) -> list[str]:
-    return [one.strip(" \"'") for one in dotted.split(".")]
+    return [part.strip(" \"'") for part in dotted.split(".")]
 
 
 def _nearest(key: str, known: Iterable[str], cutoff: float) -> str | None:
-    """Return the dotted key whose last part is most similar to `key`; of equals, the first."""
+    """Return the dotted key whose last part is most similar to `key`. The first key wins a tie."""
     by_leaf: dict[str, str] = {}
     for dotted in known:
         by_leaf.setdefault(dotted.rpartition(".")[2], dotted)
-    found = difflib.get_close_matches(key, by_leaf, n=1, cutoff=cutoff)
-    return by_leaf[found[0]] if found else None
+    matches = difflib.get_close_matches(key, by_leaf, n=1, cutoff=cutoff)
+    return by_leaf[matches[0]] if matches else None
 
 
 def _convert(kind: Any, value: Any) -> Any:
-    """Return `value` as a `kind`, or UNSET if it has another type. A bool is no number."""
+    """Return `value` as a `kind`, or UNSET if it has another type. Booleans don't count as
+    numbers."""
     if kind is Path:
         return Path(value) if isinstance(value, str | Path) and str(value) and "\0" not in str(value) else UNSET
     if kind is float:
@@ -499,7 +509,7 @@ def _convert(kind: Any, value: Any) -> Any:
     if kind is int:
         return value if isinstance(value, int) and not isinstance(value, bool) else UNSET
     if kind == tuple[str, ...]:
-        return tuple(value) if isinstance(value, list) and all(isinstance(one, str) for one in value) else UNSET
+        return tuple(value) if isinstance(value, list) and all(isinstance(item, str) for item in value) else UNSET
     if kind == dict[str, str]:
         return value if isinstance(value, dict) and all(isinstance(one, str) for one in value.values()) else UNSET
     return value if isinstance(value, kind) else UNSET

@@ -1,25 +1,24 @@
-"""Reads the settings of the server and the agent from environment variables, which override those
-of the file.
+"""Reads server and agent settings from environment variables, which override the config file.
 
-The variable of a setting is its dotted key in capitals, after the prefix of the program: `COORDD_`
-for the server, `COORDD_AGENT_` for the agent.
+A setting's variable is its dotted key in upper case, prefixed with `COORDD_` for the server or
+`COORDD_AGENT_` for the agent.
 
     COORDD_RAFT_ADDRESS=s1:8310                           raft_address
     COORDD_RAFT_HEARTBEAT_MS=100                          heartbeat_ms in [raft]
     COORDD_BOOTSTRAP=true                                 true, false, 1 or 0
-    COORDD_AGENT_DNS_RECURSORS=10.0.0.53,9.9.9.9          a list of texts
-    COORDD_AGENT_META=rack=7,owner=web                    a table of texts
+    COORDD_AGENT_DNS_RECURSORS=10.0.0.53,9.9.9.9          a list of strings
+    COORDD_AGENT_META=rack=7,owner=web                    a table of strings
     COORDD_AGENT_SERVERS=s1:8311@KEY,s2:8311@KEY          tables of an address and a public key
     COORDD_SERVERS="name=s1 raft_address=s1:8310 …, …"    other tables: their settings, in any order
 
-- With `_FILE` behind its name, a variable names a file that holds the value, as container
+- With the suffix `_FILE`, a variable names a file that contains the value, which is how container
   engines mount secrets: `COORDD_SECRET_FILE`.
-- An empty variable is ignored. `""` stands for an empty text.
-- Quotes around a whole value are left out: container engines keep those of their files with variables.
-- Relative paths begin at the folder in which the program was started.
-- If all required settings are in variables, no file is needed.
-- Kubernetes sets variables such as `COORDD_PORT_8311_TCP` in all containers beside a service
-  called coordd. They are ignored.
+- An empty variable is ignored. Use `""` for an empty string.
+- Quotes around a whole value are stripped, because container engines keep the quotes in env files.
+- Relative paths are resolved against the working directory at startup.
+- No config file is needed if variables provide all required settings.
+- If a Kubernetes service is called coordd, containers get variables such as `COORDD_PORT_8311_TCP`.
+  These are ignored.
 """
 
 import difflib
@@ -45,15 +44,15 @@ _OF_KUBERNETES = re.compile(r"(.+_)?(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT(_\d+_
 
 def load_settings(cls: type[T], path: Path | None, prefix: str, environ: Mapping[str, str] = os.environ) -> T:
     """Read the settings from the file `path`, if given, and from variables. Raises: ConfigError."""
-    given = dict(_read(cls, prefix, environ))
+    overrides = dict(_read(cls, prefix, environ))
     if path is not None:
-        return load(cls, path, given)
+        return load(cls, path, overrides)
     try:
-        return build(cls, {}, "environment", given=given)
+        return build(cls, {}, "environment", given=overrides)
     except ConfigError as error:
         if (missing := re.match(r"environment: ([\w.]+)( is missing.*)", str(error))) is None:
             raise
-        raise ConfigError(f"{_variable(prefix, missing[1])}{missing[2]}, and --config names no file") from None
+        raise ConfigError(f"{_variable(prefix, missing[1])}{missing[2]}, and no --config file was given") from None
 
 
 def is_given(prefix: str, environ: Mapping[str, str] = os.environ) -> bool:
@@ -62,29 +61,29 @@ def is_given(prefix: str, environ: Mapping[str, str] = os.environ) -> bool:
 
 
 def unknown_variables(cls: type, prefix: str, environ: Mapping[str, str] = os.environ) -> list[str]:
-    """Return a sentence for each variable with this prefix that is no setting, but perhaps another
-    program's."""
+    """Return a warning for each variable that has this prefix but matches no setting. It may belong
+    to another program."""
     known = _variables(cls, prefix)
-    faults = []
+    warnings = []
     for name in sorted(environ):
         own = name.startswith(prefix) and not (prefix == SERVER and name.startswith(AGENT))
         if not own or name in known or name.removesuffix(_FROM_FILE) in known:
             continue
         if not _OF_KUBERNETES.fullmatch(name.removeprefix(prefix)):
             (near,) = difflib.get_close_matches(name, known, n=1, cutoff=0.0)
-            faults.append(f"{name} is not a known setting; the nearest is {near}")
-    return faults
+            warnings.append(f"{name} is not a known setting; the nearest is {near}")
+    return warnings
 
 
 def _read(cls: type, prefix: str, environ: Mapping[str, str]) -> Iterator[tuple[str, Given]]:
-    """Yield the settings that are given by variables. Raises: ConfigError."""
+    """Yield the overrides that variables set, by dotted key. Raises: ConfigError."""
     known = _variables(cls, prefix)
     for name, row in known.items():
         source, text = name, environ.get(name, "")
         from_file = f"{name}{_FROM_FILE}"
         if from_file not in known and (path := without_quotes(environ.get(from_file, ""))):
             if text:
-                raise ConfigError(f"{name} and {from_file} are both set: leave one of them out")
+                raise ConfigError(f"{name} and {from_file} are both set: unset one of them")
             source, text = from_file, _read_value(from_file, Path(path))
         if text:
             text = without_quotes(text) if source == name else text
@@ -104,8 +103,8 @@ def _read_value(variable: str, path: Path) -> str:
 
 
 def _variables(cls: type, prefix: str) -> dict[str, Row]:
-    """Return the row of each setting that has a variable. A table has none, but its settings do.
-    Former names come first, so that a variable with the current name overrides them."""
+    """Map variable names to settings. A table has no variable, but its settings do. Former names
+    come first, so that the current name takes precedence."""
     rows = {row.key: row for row in describe(cls) if "[]" not in row.key and not is_table(row.kind)}
     former = {
         key.removesuffix(current) + name: row

@@ -1,4 +1,4 @@
-"""Forms that a text may have to match: addresses, names and keys."""
+"""String formats for settings: addresses, names and keys."""
 
 import dataclasses
 import ipaddress
@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 @dataclasses.dataclass(frozen=True)
 class Form:
-    """A form that a text must match. `find_fault` returns the reason to refuse a text, or None."""
+    """A format that a string must match. `find_error` returns why a string is invalid, or None."""
 
     text: str
     """Completes the sentence "must be …"."""
@@ -16,7 +16,7 @@ class Form:
 
 
 _INTERFACE = re.compile(r"[A-Za-z0-9._-]{1,15}")
-"""Names of network interfaces that both Linux and ZeroMQ accept. Python accepts any text."""
+"""Network interface names that both Linux and ZeroMQ accept. Python accepts any string."""
 
 
 def split_address(address: str) -> tuple[str, int]:
@@ -30,7 +30,7 @@ def split_address(address: str) -> tuple[str, int]:
         if bare == host:
             raise ValueError("needs brackets around an IPv6 address")
         if number.scope_id is not None and not _INTERFACE.fullmatch(number.scope_id):
-            raise ValueError("has no name or number of an interface behind its %")
+            raise ValueError("has no interface name or number after the %")
     return bare, int(port)
 
 
@@ -41,26 +41,26 @@ def split_host_port(text: str) -> tuple[str, int]:
     if not colon or not bare or not port.isascii() or not port.isdigit() or not 1 <= int(port) <= 65535:
         raise ValueError("has no host, or no port from 1 to 65535")
     if not bare.isprintable() or any(letter in bare for letter in " /@[]"):
-        raise ValueError("has no host's name before the port")
+        raise ValueError("has no valid host name before the port")
     return bare, int(port)
 
 
 def raised_by(split: Callable[[str], object]) -> Callable[[str], str | None]:
-    """Return a `find_fault` for a `Form` that refuses a text if `split` raises a ValueError for it."""
+    """Return a `find_error` function that reports the ValueError raised by `split`."""
 
-    def find_fault(text: str) -> str | None:
+    def find_error(text: str) -> str | None:
         try:
             split(text)
         except ValueError as error:
             return str(error)
         return None
 
-    return find_fault
+    return find_error
 
 
 def _matches(pattern: str) -> Callable[[str], str | None]:
     compiled = re.compile(pattern)
-    return lambda text: None if compiled.fullmatch(text) else "has another form"
+    return lambda text: None if compiled.fullmatch(text) else "invalid format"
 
 
 _LABEL = r"[A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?"
@@ -84,9 +84,11 @@ _HOST = re.compile(rf"(?=.{{1,254}}\Z)(?:{_HOST_LABEL}\.)*(?![0-9]+\.?\Z){_HOST_
 
 
 def is_host(text: str) -> bool:
-    """Return whether this is an IP address or a host name, whose last part must be no number,
-    because programs take such a name for an address. Anything else must be refused, because
-    addresses get into URLs, DNS records and files of other programs."""
+    """Return whether this is an IP address or a host name.
+
+    The last label of a name must not be numeric, or programs would parse the name as an address.
+    Validation is strict because hosts end up in URLs, DNS records and other programs' files.
+    """
     try:
         scope = getattr(ipaddress.ip_address(text), "scope_id", None)
     except ValueError:
@@ -100,17 +102,17 @@ def split_server_address(text: str) -> tuple[str, int]:
     if is_ip(host):
         return split_address(text)
     if not is_host(host):
-        raise ValueError("has no address and no host's name before the port")
+        raise ValueError("has no IP address or host name before the port")
     return host, port
 
 
 def is_srv_name(text: str) -> bool:
-    """Return whether this is a name of SRV records, such as `_coordd._tcp.example.com`."""
+    """Return whether this is an SRV name, such as `_coordd._tcp.example.com`."""
     return text.startswith("_") and ":" not in text and "." in text and is_host(text)
 
 
 def with_port(text: str, port: int) -> str:
-    """Add a port to a host name or IP address that has none. A name of SRV records stays as it is."""
+    """Add a port to a host name or IP address that has none. An SRV name is returned unchanged."""
     if is_srv_name(text):
         return text
     if is_ip(text):
@@ -123,16 +125,16 @@ SERVER_ADDRESS = Form(
 )
 """The address of one server."""
 SEED_ADDRESS = Form(
-    f"{SERVER_ADDRESS.text}, or the name of SRV records such as _coordd._tcp.example.com",
+    f"{SERVER_ADDRESS.text}, or an SRV name such as _coordd._tcp.example.com",
     lambda text: None if is_srv_name(text) else SERVER_ADDRESS.find_fault(text),
 )
-"""The address of one or more servers. `coordd.resolver.hosts` finds the numeric addresses."""
+"""The address of one or more servers. `coordd.resolver.hosts` resolves it to IP addresses."""
 MEETING_PORT = 8312
 
 
 def split_seed(text: str) -> tuple[str, str]:
-    """Split an entry of `join` into the name of a server, or "" if that is unknown, and the address
-    at which servers meet. `s1`, `s1.example.com:8312` and `s1=10.0.0.1` all mean s1."""
+    """Split an entry of `join` into the server's name ("" if unknown) and its join address. `s1`,
+    `s1.example.com:8312` and `s1=10.0.0.1` all name s1."""
     name, sign, address = text.rpartition("=")
     address = with_port(address, MEETING_PORT)
     host = address.rpartition(":")[0]
@@ -151,22 +153,22 @@ SEED = Form(
 )
 """An entry of `join`."""
 HOST = Form(
-    "an IP address or a host's name",
-    lambda text: None if is_host(text) else "has another form",
+    "an IP address or a host name",
+    lambda text: None if is_host(text) else "invalid format",
 )
-TEXT = Form("a text that is not empty", lambda text: None if text else "is empty")
+TEXT = Form("a non-empty string", lambda text: None if text else "is empty")
 PUBLIC_KEY = Form(
-    "a public key of 40 characters, as `coordctl keys generate` prints it",
+    "a public key of 40 characters, as printed by `coordctl keygen generate`",
     _matches(r"[0-9A-Za-z.:+=^!/*?&<>()\[\]{}@%$#-]{40}"),
 )
 REMOTE = Form(
-    "a joined datacenter, perhaps with another service there, such as dc2 or standby.web@dc2",
+    "a joined datacenter, optionally with a service name, such as dc2 or standby.web@dc2",
     _matches(rf"(?=.{{1,511}}\Z)(([^@\s]+\.)?[^@.\s]+@)?{_LABEL}"),
 )
 
 
 def without_quotes(text: str) -> str:
-    """Return the text without one pair of quotes around the whole of it. `"a","b"` stays."""
+    """Strip one pair of quotes that encloses the whole string. `"a","b"` is returned unchanged."""
     quote = text[:1]
     is_quoted = len(text) > 1 and quote in "\"'" and text[-1] == quote and quote not in text[1:-1]
     return text[1:-1] if is_quoted else text

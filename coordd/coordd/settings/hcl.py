@@ -1,5 +1,4 @@
-"""Reads HCL, the language in which Consul's users write policies and definitions (version 1), into
-dicts and lists.
+"""Parses HCL version 1, the language of Consul's policies and definitions, into dicts and lists.
 
     service "web" {                    {"service": {"web": {
       port = 80                            "port": 80,
@@ -8,12 +7,12 @@ dicts and lists.
 
 The grammar:
 
-    body:   name text* "{" body "}"   a block
-            name "=" value            several of both, with or without commas between them
-    value:  text, number, true, false, null, a word, "[" values "]" or "{" body "}"
+    body:   name string* "{" body "}"   a block
+            name "=" value              any number of either, optionally separated by commas
+    value:  string, number, true, false, null, a word, "[" values "]" or "{" body "}"
 
-The Python libraries for HCL read version 2, which has expressions. Their grammar takes seconds to
-load, and a large policy takes seconds to parse. An agent would answer nobody meanwhile.
+Python's HCL libraries parse version 2, which has expressions. They take seconds to load their
+grammar or to parse a large policy, which would block the agent's event loop.
 """
 
 import json
@@ -40,8 +39,8 @@ _WORDS = {"true": True, "false": False, "null": None}
 
 
 def read_hcl(text: str) -> dict[str, Any]:
-    """Return the content of an HCL text, which may also be JSON. Several blocks with the same name
-    become a list. Raises: ValueError, which names line and column."""
+    """Parse HCL or JSON. Repeated blocks become a list. Raises: ValueError, with line and
+    column."""
     if text.lstrip().startswith("{"):
         written_as_json: dict[str, Any] = read_json(text)
         return written_as_json
@@ -52,8 +51,8 @@ def read_hcl(text: str) -> dict[str, Any]:
 
 
 def read_json(text: str) -> Any:
-    """Return the content of a JSON text, in which names may be given twice as in `collected`.
-    Raises: ValueError, RecursionError."""
+    """Parse JSON, merging duplicate keys as `merge_pairs` does. Raises: ValueError,
+    RecursionError."""
     try:
         return json.loads(text, object_pairs_hook=collected, parse_float=_decimal)
     except json.JSONDecodeError as error:
@@ -61,63 +60,63 @@ def read_json(text: str) -> Any:
 
 
 def _json_fault(error: json.JSONDecodeError) -> str:
-    """Describe an error to the user who has written the text."""
-    sign = error.doc[error.pos : error.pos + 1]
-    if not sign:
-        return "the text ends too early"
+    char = error.doc[error.pos : error.pos + 1]
+    if not char:
+        return "unexpected end of input"
     if error.msg.startswith("Expecting"):
-        if sign in "}]":
-            return f"there is a comma too many before {sign}, or a value is missing"
-        if sign in "/#":
-            return "JSON has no comments"
-        if sign == "'":
-            return 'texts stand in double quotes: "'
+        if char in "}]":
+            return f"trailing comma or missing value before {char}"
+        if char in "/#":
+            return "JSON does not allow comments"
+        if char == "'":
+            return "JSON strings need double quotes"
     is_open = error.msg.startswith("Unterminated")
     end_of_line = error.doc.find("\n", error.pos)
-    if fault := character_fault(error.doc, end_of_line if is_open else error.pos):
-        return fault
+    if hint := character_fault(error.doc, end_of_line if is_open else error.pos):
+        return hint
     return error.msg[0].lower() + error.msg[1:]
 
 
 def collected(pairs: Iterable[tuple[str, Any]]) -> dict[str, Any]:
-    """Make a dict of names and values. Dicts with the same name become a list. Raises: ValueError
-    if any other value is given twice."""
-    found: dict[str, list[Any]] = {}
+    """Build a dict from pairs, merging dicts with the same key into a list. Raises: ValueError for
+    any other duplicate key."""
+    by_name: dict[str, list[Any]] = {}
     for name, value in pairs:
-        found.setdefault(name, []).append(value)
-    return {name: values[0] if len(values) == 1 else _objects(name, values) for name, values in found.items()}
+        by_name.setdefault(name, []).append(value)
+    return {name: values[0] if len(values) == 1 else _objects(name, values) for name, values in by_name.items()}
 
 
 def _objects(name: str, values: list[Any]) -> list[Any]:
-    found = [one for value in values for one in (value if isinstance(value, list) else [value])]
-    if not all(isinstance(one, dict) for one in found):
+    objects = [item for value in values for item in (value if isinstance(value, list) else [value])]
+    if not all(isinstance(one, dict) for one in objects):
         raise ValueError(f"{name} is given twice")
-    return found
+    return objects
 
 
 class _Token(NamedTuple):
     kind: str
-    """ "text", "number", "word", "end", or the sign itself."""
+    """One of "text" (a string), "number", "word" and "end", or the punctuation character itself."""
     value: Any
     end: int
 
 
 def _tokens(text: str) -> Iterator[_Token]:
-    """Yield the tokens of a text. The last one has the kind "end", or "" if the rest can't be read."""
+    """Yield the tokens. The last one has the kind "end", or "" if the remaining input is
+    invalid."""
     end = 0
-    while found := _TOKEN.match(text, end):
-        end = found.end()
-        match found.lastgroup:
+    while matched := _TOKEN.match(text, end):
+        end = matched.end()
+        match matched.lastgroup:
             case "lines":
-                yield _Token("text", textwrap.dedent(found["lines"]) if found["trim"] else found["lines"], end)
+                yield _Token("text", textwrap.dedent(matched["lines"]) if matched["trim"] else matched["lines"], end)
             case "text":
-                yield _Token("text", _ESCAPE.sub(_unescaped, found["text"]), end)
+                yield _Token("text", _ESCAPE.sub(_unescaped, matched["text"]), end)
             case "number":
-                yield _Token("number", _number(found["number"]), end)
+                yield _Token("number", _number(matched["number"]), end)
             case "word":
-                yield _Token("word", found["word"], end)
+                yield _Token("word", matched["word"], end)
             case "sign":
-                yield _Token(found["sign"], None, end)
+                yield _Token(matched["sign"], None, end)
             case _:
                 yield _Token("end", None, end)
                 return
@@ -125,7 +124,7 @@ def _tokens(text: str) -> Iterator[_Token]:
 
 
 def _unescaped(found: re.Match[str]) -> str:
-    """Return the character for an escape. Anything that is no escape stays as it is."""
+    """Return the character for an escape sequence. An unknown sequence is returned unchanged."""
     escape = found[1]
     if len(escape) == 1:
         return _ESCAPED.get(escape, found[0])
@@ -146,15 +145,15 @@ def _decimal(text: str) -> int | float:
 
 
 def _hcl_fault(rest: str) -> str:
-    """Describe an error. `rest` begins with what can't be read."""
+    """Describe a syntax error. `rest` is the input from the error position on."""
     if not rest.strip():
-        return "the text ends too early"
+        return "unexpected end of input"
     if rest[0] == "\n":
-        return "something is missing at the end of this line"
+        return "unexpected end of line"
     word = rest.split()[0]
     if word[0] == '"':
-        return f"{word} can't stand here, or its quotes are not closed"
-    return f"{word} can't stand here{': a text needs quotes' if word[0].isalnum() else ''}"
+        return f"unexpected or unterminated string {word}"
+    return f"unexpected {word}{': a string needs quotes' if word[0].isalnum() else ''}"
 
 
 class _Reader:
@@ -165,7 +164,6 @@ class _Reader:
         self._tokens = _tokens(text)
         self._token = next(self._tokens)
         self._behind = 0
-        """Where the token before the present one ends."""
 
     def body(self, closing: str) -> dict[str, Any]:
         values: list[tuple[str, Any]] = []
@@ -179,12 +177,12 @@ class _Reader:
                 blocks.setdefault(name, []).append(self._block())
             if self._token.kind == ",":
                 self._take()
-        given = collected(values)
-        if both := sorted(given.keys() & blocks.keys()):
+        assigned = collected(values)
+        if both := sorted(assigned.keys() & blocks.keys()):
             raise ValueError(f"{both[0]} is given as a block and with =: write all as blocks")
         if closing != "end":
             self._take()
-        return given | {name: several if several[1:] else several[0] for name, several in blocks.items()}
+        return assigned | {name: bodies if bodies[1:] else bodies[0] for name, bodies in blocks.items()}
 
     def _block(self) -> dict[str, Any]:
         """Read what follows the name of a block. `a "b" { … }` means `a { b = { … } }`."""
@@ -203,16 +201,16 @@ class _Reader:
         return token.value
 
     def _list(self) -> list[Any]:
-        found = []
+        items = []
         while self._token.kind != "]":
-            found.append(self._value())
+            items.append(self._value())
             if self._token.kind != "]":
                 self._take(",")
         self._take()
-        return found
+        return items
 
     def _take(self, *wanted: str) -> _Token:
-        """Return the next token. Raises: ValueError if it is not of a wanted kind."""
+        """Consume and return the next token. Raises: ValueError if its kind is not in `wanted`."""
         token = self._token
         if wanted and token.kind not in wanted:
             rest = self._text[self._behind :]
