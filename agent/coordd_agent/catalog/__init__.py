@@ -1,7 +1,7 @@
-"""Keeping this host's entry in the cluster's catalog up to date.
+"""Keeps this host's entry in the cluster's catalog up to date.
 
-- `anti_entropy.py` writes the services and checks that are registered at this agent to the catalog.
-  `diff.py` computes the necessary changes, and remembers what was refused.
-- `heartbeats.py` tells the servers that this host is alive, and measures its position in the
-  network.
+- `anti_entropy.py` syncs the agent's services and checks to the catalog. `diff.py` computes the
+  changes and tracks rejected items.
+- `heartbeats.py` reports to the servers that this host is alive, and estimates its network
+  coordinate.
 """

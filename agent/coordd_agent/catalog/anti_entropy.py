@@ -1,19 +1,20 @@
-"""The task that keeps the catalog up to date with this agent's registrations.
+"""Anti-entropy: the task that syncs this agent's registrations to the catalog, as in Consul.
 
-It runs one **round** after each change of the registry, and at least once a minute: it sends what
-`diff.py` finds to be different from a copy of the catalog's entry for this node. Once a minute the
-copy is read anew, because others can change the catalog too.
+A **round** runs after each change of the registry, and at least once a minute. It diffs the
+registry against a cached copy of this node's catalog entry (`diff.py`) and writes the difference.
+Once a minute a full sync rereads the copy, because others can change the catalog too.
 
-**Fewer writes.** Changes in a short time are sent together. Outputs of checks differ at every run,
-so an output alone is written only after a pause (`output_interval_s`).
+**Batching.** Changes close together are sent together. Check output changes on every run, so an
+update of only the output is rate-limited (`output_interval_s`).
 
-**Refusals.** A refused command is divided until the refused part is found, which is left out and
-tried again later (`Refusals`). Other parts wait with it if they alone would make an instance look
-healthier than it is. A service that misleads others for some seconds is removed.
+**Rejections.** A rejected command is split until the offending item is isolated. That item is
+skipped and retried with backoff (`Refusals`). Other items are held back with it if they alone would
+make an instance look healthier than it is. A service whose catalog entry stays misleading for
+several seconds is deregistered.
 
-**Two agents with one node name.** Each write carries the id of this run of the agent, and the
-servers accept writes from only one run (`coordd.state.services.ownership`). The agent that is
-refused changes nothing, and reports the conflict in the catalog, where people can see it.
+**Duplicate node names.** Each write carries the id of this agent run, and the servers accept writes
+from only one run (`coordd.state.services.ownership`). The rejected agent changes nothing, and only
+reports the conflict in the catalog, where operators can see it.
 """
 
 import asyncio
@@ -57,7 +58,7 @@ from coordd_agent.settings import SyncSettings
 log = logging.getLogger(__name__)
 
 FOLD_S = 0.02
-"""Changes within this time are sent together, unless somebody waits for them."""
+"""Changes within this time are batched, unless a caller is waiting for them."""
 _RETRY_S, _MAX_RETRY_S = 0.5, 15.0
 _CALL_S = 10.0
 _UNCONNECTED_PATIENCE_S = 1.0
@@ -66,10 +67,10 @@ STALL_S = 0.5
 """A round that takes longer counts as stalled: a server may hang, or the cluster has no leader."""
 _REFUSALS = (DeniedError, InvalidError)
 _REPLACED_S = 10.0
-"""How long a node may belong to another agent before anybody is told. When an agent is replaced,
-the former one counts as alive for some seconds."""
+"""How long to wait before reporting that another agent owns the node. A replaced agent still counts
+as alive for a few seconds."""
 _MAX_CLAIM_S = 10.0
-"""Longest pause between two attempts to claim a node from another agent, which may have died."""
+"""Maximum backoff between attempts to claim the node from another agent, which may have died."""
 
 
 @dataclass(frozen=True)
@@ -89,24 +90,24 @@ class AntiEntropy:
         on_held: Callable[[], None] = lambda: None,
         describe: Callable[[], Awaitable[LocalNode]] | None = None,
     ) -> None:
-        """`on_held` is called when the catalog has taken the node as this agent's. `describe`
-        returns the present description of this host, whose address may change."""
+        """`on_claimed` is called when the catalog accepts this agent as the node's owner.
+        `describe` returns the host's current description, since its address may change."""
         self.problem = "the agent has not reached a server yet"
         """Why the catalog is not up to date, or "" if it is."""
         self.was_held = False
-        """Whether the catalog has accepted the node as this agent's since the start."""
+        """Whether this run has ever owned the node in the catalog."""
         self.was_held_before = False
-        """The same of an earlier run, which counts while no server can be reached."""
+        """Whether an earlier run owned the node. This only counts while no server is reachable."""
         self.denied = False
         self.is_stalled = False
-        """Whether the last round has failed, or the present one is overdue."""
+        """Whether the last round failed, or the current one is overdue."""
         self.on_stall_change: Callable[[], None] = lambda: None
         self.synced_at: float | None = None
         self.node = node
         self._describe = describe
         self._run = run
         self._is_held = False
-        """Whether the catalog has accepted a command of this run."""
+        """Whether the catalog has accepted a command from this run."""
         self._on_held = on_held
         self._conflict_seen = ""
         self._conflict_since: float | None = None
@@ -120,7 +121,8 @@ class AntiEntropy:
         self._compare_at = 0.0
         self._refusals = Refusals()
         self._tokens: dict[str, str] = {}
-        """The token that registered each service, by id, until the catalog has lost that service."""
+        """The token that registered each service, by id. It is kept until the service has left the
+        catalog."""
         self._sent: dict[str, ServiceDefinition] = {}
         """The definitions of the services when the catalog was last up to date."""
         self._output_sent: dict[str, float] = {}
@@ -131,7 +133,7 @@ class AntiEntropy:
         self._index: Index = 0
         self._changed = asyncio.Event()
         self._awaited = asyncio.Event()
-        """Set when somebody waits for a change to be sent."""
+        """Set when a caller is waiting for a change to be synced."""
         self._wanted = 0
         self._rounds = asyncio.Condition()
         self._tried = -1
@@ -153,28 +155,28 @@ class AntiEntropy:
 
     @property
     def unsynced(self) -> int:
-        """How many commands are to be sent, without delayed outputs, or -1 if that is unknown."""
+        """The number of pending commands, excluding delayed output updates, or -1 if unknown."""
         if self._copy is None:
             return -1
         return len(difference(self.node, self._registry, self._copy, frozenset(self._registry.checks)))
 
     def refusal_of(self, service_id: str) -> str:
-        """Return why the catalog does not take the service or one of its checks, or ""."""
+        """Return why the catalog rejects the service or one of its checks, or ""."""
         checks = self._registry.catalog_checks()
         items: list[Item] = [self._node_item, ("service", service_id)]
-        items += [("check", key) for key, one in checks.items() if one.service_id == service_id]
+        items += [("check", key) for key, check in checks.items() if check.service_id == service_id]
         return next((str(error) for item in items if (error := self._refusals.error_of(item)) is not None), "")
 
     def refused_files(self) -> dict[str, str]:
         """Return the files with a service or check that the catalog refuses, each with one reason."""
         known, errors = self._registry.registered, self._refusals.errors
-        files: dict[Item, str] = {("service", key): one.file for key, one in known.services.items() if one.file}
+        files: dict[Item, str] = {("service", key): entry.file for key, entry in known.services.items() if entry.file}
         files |= {("check", key): one.file for key, one in known.checks.items() if one.file}
         # If the catalog can't even be read with the agent's token, no item has an error of its own.
-        of_all = errors.get(self._node_item) or (self.problem if self.denied and self.is_stalled else "")
+        shared_error = errors.get(self._node_item) or (self.problem if self.denied and self.is_stalled else "")
         reasons: dict[str, str] = {}
         for (kind, key), file in files.items():
-            if error := errors.get((kind, key)) or of_all:
+            if error := errors.get((kind, key)) or shared_error:
                 reasons.setdefault(file, f"the catalog refuses {kind} {key}: {error}")
         return reasons
 
@@ -184,14 +186,16 @@ class AntiEntropy:
         self._changed.set()
 
     def look_again(self) -> None:
-        """Read the catalog anew and forget all refusals, for a new token, or if the catalog has lost the node."""
+        """Reread the catalog and forget all rejections. Call this after a token change, or if the
+        catalog has lost the node."""
         self._copy = None
         self._doubted = True
         self._refusals.clear()
         self.changed()
 
     def node_unknown(self) -> None:
-        """Register again, because a server does not know the node, or not as this agent's."""
+        """Register again after a server reported that the node is missing or not owned by this
+        agent."""
         self._is_held = False
         self.look_again()
 
@@ -210,9 +214,9 @@ class AntiEntropy:
         self._changed.set()
 
     async def end(self) -> None:
-        """Put this host into maintenance when the agent stops, because nobody checks its services
-        any more. The first round of the next run ends that. The node stays in the catalog, so that
-        its sessions and locks survive a restart of the agent."""
+        """Put this host into maintenance mode on shutdown, because its services are no longer
+        checked. The next run's first round clears it. The node stays in the catalog, so that its
+        sessions and locks survive an agent restart."""
         left, self._stopped = self._stopped, True
         hidden = not self._registry.services or "" in self._registry.registered.maintenance
         if left or hidden or not self._is_held or not self._cluster.connected:
@@ -224,13 +228,13 @@ class AntiEntropy:
             async with asyncio.timeout(_END_S):
                 await self._write(command)
         except (CoorddError, TimeoutError) as error:
-            reason = str(error) or "no answer in time"
+            reason = str(error) or "timed out"
             log.warning("services of this host are found until its node counts as failed: %s", reason)
 
     async def push(self, patience_s: float, service_id: str = "") -> Pushed:
-        """Wait until the present registrations were sent or refused, for up to `patience_s`, or one
-        second if no server is connected. With `service_id`, the refusal of other services is no
-        problem."""
+        """Wait until the current registrations are synced or rejected, for up to `timeout_s`, or
+        one second if no server is connected. With `service_id`, rejections of other services are
+        ignored."""
         wanted = self._wanted
         self._awaited.set()
         first = min(patience_s, _UNCONNECTED_PATIENCE_S)
@@ -238,12 +242,12 @@ class AntiEntropy:
         if not tried and self._cluster.connected:
             tried = await self._is_tried(wanted, patience_s - first)
         if not tried:
-            return Pushed(0, self.problem or "no server answered in time; the agent goes on trying")
+            return Pushed(0, self.problem or "no server answered in time; the agent keeps retrying")
         problem = self.refusal_of(service_id) if service_id and self._refusals.errors else self.problem
         return Pushed(0 if problem else self._index, problem)
 
     async def _is_tried(self, wanted: int, patience_s: float) -> bool:
-        """Wait for a round that includes this many changes. Returns False if time is up before."""
+        """Wait for a round that covers this generation of changes. Return False on timeout."""
         try:
             async with asyncio.timeout(patience_s), self._rounds:
                 await self._rounds.wait_for(lambda: self._tried >= wanted)
@@ -280,10 +284,11 @@ class AntiEntropy:
             self.on_stall_change()
 
     async def _round(self) -> bool:
-        """Compare once, and send the difference. Returns False if no server could be reached."""
+        """Diff once and send the changes. Return False if no server was reachable."""
         now = time.monotonic()
         try:
-            # This round uses one copy to its end. If `look_again` is called meanwhile, the next round reads a new one.
+            # A round uses one copy throughout. After a concurrent `request_full_sync`, the next
+            # round reads a new one.
             copy = self._copy
             if copy is None or now >= self._compare_at:
                 self._doubted = False
@@ -294,16 +299,16 @@ class AntiEntropy:
                 self._compare_at = now + self._settings.interval_s * random.uniform(0.9, 1.1)  # noqa: S311
             if self._describe is not None:
                 self.node = await self._describe()
-            self._tokens = {key: one for key, one in self._tokens.items() if key in copy.services} | {
+            self._tokens = {key: value for key, value in self._tokens.items() if key in copy.services} | {
                 key: one.token for key, one in self._registry.services.items() if one.token
             }
-            left_out = self._refusals.begin_round(self._definition_of, now)
-            if not self._is_held and self._node_item not in left_out:
+            skipped = self._refusals.begin_round(self._definition_of, now)
+            if not self._is_held and self._node_item not in skipped:
                 await self._send(claim(self.node, copy.node), copy)
             registered = {key: one.definition for key, one in self._registry.services.items()}
             renewed = {key for key, one in registered.items() if self._sent.get(key, one) != one}
             self._round_checks, self._unconfirmed = self._registry.catalog_checks(), set()
-            for command in difference(self.node, self._registry, copy, self._held(now), left_out, renewed):
+            for command in difference(self.node, self._registry, copy, self._held(now), skipped, renewed):
                 if self._stopped:
                     return True
                 await self._send(command, copy)
@@ -324,8 +329,8 @@ class AntiEntropy:
         return True
 
     async def _send(self, command: SyncCommand, copy: CatalogCopy) -> None:
-        """Send a command, or if it is refused, its parts, and remember those that are refused.
-        Raises: CoorddError if no server has accepted or refused it."""
+        """Send a command. If it is rejected, send its parts and record the rejected ones. Raises:
+        CoorddError if no server responded."""
         if self._node_item in self._refusals.errors:
             return
         try:
@@ -341,12 +346,13 @@ class AntiEntropy:
         self._written(command, copy, done.index)
 
     async def _send_parts(self, command: SyncCommand, copy: CatalogCopy, error: CoorddError) -> None:
-        """Send the parts of a refused command, and remember the refusal of what can't be split."""
+        """Send the parts of a rejected command, and record a rejection for any that can't be split
+        further."""
         parts = apart(command, copy.checks)
         for part in parts:
             batch = batch_of(part)
             if not batch.services and any(
-                one.service_id and one.service_id not in copy.services for one in batch.checks
+                check.service_id and check.service_id not in copy.services for check in batch.checks
             ):
                 continue  # the service was withdrawn when an earlier part was refused
             if part == command and apart(part, copy.checks) == parts:
@@ -365,9 +371,9 @@ class AntiEntropy:
         removed = self._unconfirmed - copy.checks.keys()
         if not removed or self._stopped:
             return
-        shown = (await self._read()).checks
-        for key in sorted(removed & shown.keys()):
-            copy.checks[key] = shown[key]
+        in_catalog = (await self._read()).checks
+        for key in sorted(removed & in_catalog.keys()):
+            copy.checks[key] = in_catalog[key]
             await self._send(Deregister(self.node.name, check_id=key), copy)
 
     def _written(self, command: SyncCommand, copy: CatalogCopy, index: Index) -> None:
@@ -375,7 +381,7 @@ class AntiEntropy:
         take_over(copy, command)
         self._unconfirmed.update(getattr(command, "removed_checks", ()))
         now = time.monotonic()
-        self._output_sent |= {one.id: now for one in getattr(command, "checks", ())}
+        self._output_sent |= {check.id: now for check in getattr(command, "checks", ())}
 
     async def _write_for_owner(self, command: SyncCommand, copy: CatalogCopy) -> bool:
         """Send the command again with the token that registered the service, as Consul does.
@@ -391,9 +397,9 @@ class AntiEntropy:
         return True
 
     async def _withdraw(self, service_id: str, copy: CatalogCopy) -> None:
-        """Remove a service that no token here may change, so that others are not sent to a dead one
-        for ever. The permission for the node is sufficient. Nobody here can register the service
-        again, so this happens only after some seconds."""
+        """Deregister a service that no local token may update, so that clients are not sent to a
+        dead instance forever. Node write permission suffices. The agent can't register the service
+        again, so this is only done after several seconds of rejections."""
         if not service_id:
             return
         command = Deregister(self.node.name, service_id=service_id)
@@ -407,14 +413,14 @@ class AntiEntropy:
             )
 
     async def _write(self, command: SyncCommand, token: str = "") -> Done | LockGrant:
-        """Write a command, without a number: it has the same effect once and twice. `token` is ""
-        for the agent's own. Raises: CoorddError."""
+        """Write a command without a sequence number, since it is idempotent. An empty `token` means
+        the agent's own. Raises: CoorddError."""
 
-        async def send(one: SyncCommand) -> Done | LockGrant:
+        async def send(attempt: SyncCommand) -> Done | LockGrant:
             if not token:
-                return await self._cluster.write(one, numbered=False, timeout=_CALL_S)
-            ask = request_types.write(one, numbered=False, timeout=_CALL_S)
-            return await self._cluster.ask(dataclasses.replace(ask, token=token))
+                return await self._cluster.write(attempt, numbered=False, timeout=_CALL_S)
+            request = request_types.write(attempt, numbered=False, timeout=_CALL_S)
+            return await self._cluster.ask(dataclasses.replace(request, token=token))
 
         run = self._run if isinstance(command, Register) else self._run.id
         return await understood(send, msgspec.structs.replace(command, run=run))
@@ -442,12 +448,12 @@ class AntiEntropy:
 
     @property
     def _may_be_replaced(self) -> bool:
-        """Return whether the other agent of this node may just have ended."""
+        """Whether the node's other agent may simply have just exited."""
         return self._conflict_since is not None and time.monotonic() - self._conflict_since < _REPLACED_S
 
     def _keep_report(self, copy: CatalogCopy) -> None:
-        """Log another agent's claim to this node. A new report is taken out of the copy, so that it
-        stays in the catalog. One that was seen before is out of date, and is removed."""
+        """Log another agent's claim to this node. A new conflict report is hidden from the copy, so
+        that this round leaves it in the catalog. An unchanged report is stale, and gets removed."""
         report = copy.checks.get(CONFLICT_CHECK)
         if report is None or report.notes == self._conflict_seen:
             return
@@ -469,7 +475,7 @@ class AntiEntropy:
         return (known.checks.get(key), state and state.status) if kind == "check" else None
 
     def _refused_services(self) -> int:
-        """Return how many services the catalog does not have as they are, for want of a permission."""
+        """Count the services that are out of sync because permission was denied."""
         denied = {item for item, error in self._refusals.errors.items() if isinstance(error, DeniedError)}
         checks = self._registry.catalog_checks()
         of_checks = {checks[key].service_id for kind, key in denied if kind == "check" and key in checks}
@@ -483,8 +489,8 @@ class AntiEntropy:
 
     def _held(self, now: float) -> frozenset[str]:
         self._output_sent = {key: at for key, at in self._output_sent.items() if key in self._registry.checks}
-        pause = self._settings.output_interval_s
-        return frozenset(key for key, at in self._output_sent.items() if now - at < pause)
+        interval = self._settings.output_interval_s
+        return frozenset(key for key, at in self._output_sent.items() if now - at < interval)
 
     def _note(self, errors: list[CoorddError]) -> None:
         problem = "; ".join(sorted({str(error) for error in errors}))
@@ -501,7 +507,7 @@ class AntiEntropy:
 
 
 async def _wait(event: asyncio.Event, seconds: float) -> bool:
-    """Wait for the event. Returns False if the time is over before."""
+    """Wait for the event. Return False on timeout."""
     try:
         async with asyncio.timeout(max(0.0, seconds)):
             await event.wait()
@@ -511,7 +517,7 @@ async def _wait(event: asyncio.Event, seconds: float) -> bool:
 
 
 def _owners(command: SyncCommand, copy: CatalogCopy) -> set[str]:
-    """Return the ids of the services that a command changes. "" stands for the node."""
+    """Return the ids of the services that a command changes, with "" for the node."""
     if isinstance(command, Deregister) and command.service_id:
         return {command.service_id}
     updates_node = isinstance(command, Register) and not command.skip_node_update

@@ -1,9 +1,9 @@
-"""Groups an agent's catalog changes into writes. No I/O.
+"""Groups an agent's catalog changes into atomic writes. No I/O.
 
-An instance is passing if none of its checks says otherwise, so half of a change can advertise a
+An instance is passing unless one of its checks says otherwise, so a partial update can advertise a
 dead instance. A service therefore shares one write with its new, changed and removed checks, and so
-do all services between which a check moves. The checks of the node count for every service: they
-are written first if the node gets worse, and last if it gets better.
+do all services between which a check moves. Node checks apply to every service: they are written
+first if the node gets worse, and last if it gets better.
 
 The *owner* of a check is the id of its service, or "" for the node.
 """
@@ -55,9 +55,9 @@ class Batch:
         after = self._applied_to(catalog)
         at_risk = self._redefined(catalog) | _improved(catalog, after)
         return any(
-            (shown := after.get(key)) is None
-            or shown.service_id != check.service_id
-            or severity(shown.status) < severity(check.status)
+            (written := after.get(key)) is None
+            or written.service_id != check.service_id
+            or severity(written.status) < severity(check.status)
             for key, check in wanted.items()
             if check.service_id in at_risk
         )

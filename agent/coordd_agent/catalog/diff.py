@@ -1,7 +1,7 @@
-"""The difference between this agent's registrations and the catalog. No I/O.
+"""Computes the diff between this agent's registrations and the catalog, for anti-entropy. No I/O.
 
-The agent's registry is always right. Example: it has the services `web` and `db`, and the catalog
-has `web` with an old port, and `mail`. Then `difference` deregisters `mail`, and registers `web`
+The agent's registry is authoritative. For example, if it has the services `web` and `db`, and the
+catalog has `mail` and a `web` with an old port, `difference` deregisters `mail` and registers `web`
 and `db`.
 """
 
@@ -27,9 +27,10 @@ from coordd_agent.catalog.batches import Batch, atomic_groups, by_owner, pack, s
 from coordd_agent.services.registry import Registry
 
 MIN_S, MAX_S = 1.0, 60.0
-"""Shortest and longest pause before the next attempt. It doubles each time."""
+"""Range of the exponential backoff for rejected items."""
 _LASTING = 4
-"""After a pause of so many times the shortest one, an item counts as refused for long: after seven seconds."""
+"""A rejection is persistent once its backoff reaches this multiple of the minimum, which takes
+seven seconds."""
 
 
 class LocalNode(msgspec.Struct, frozen=True):
@@ -39,7 +40,7 @@ class LocalNode(msgspec.Struct, frozen=True):
     meta: dict[str, str] = {}
     tagged_addresses: dict[str, str] = {}
     later: dict[str, FieldValue] = {}
-    """Fields that were added in later versions; see `command.LaterFields`."""
+    """Extension fields; see `command.LaterFields`."""
 
 
 class CatalogCopy(msgspec.Struct):
@@ -65,7 +66,7 @@ def catalog_copy(entry: CatalogEntry | None) -> CatalogCopy:
     info = entry.node
     return CatalogCopy(
         LocalNode(info.node, info.address, info.node_id, info.meta, info.tagged_addresses, info.later),
-        {one.service.id: one.service for one in entry.services},
+        {info.service.id: info.service for info in entry.services},
         {one.check.id: one.check for one in entry.checks if one.check.id not in RESERVED_CHECKS},
         {one.check.id: one.definition for one in entry.checks if one.definition},
         {one.service.id: one.later for one in entry.services},
@@ -82,10 +83,10 @@ def difference(
 ) -> list[SyncCommand]:
     """Return the commands that bring the catalog up to date.
 
-    - `held`: checks that are not written if only their output has changed.
-    - `refused`: what must not be tried now.
-    - `renewed`: services that were registered again. Their tags replace those in the catalog, even
-      if others may change them there.
+    - `throttled`: checks that are not written if only their output changed.
+    - `refused`: items to skip in this round.
+    - `renewed`: re-registered services. Their tags replace the catalog's, even with
+      `enable_tag_override`.
 
     Services are removed first, because a check may have moved away from one of them. `batches.py`
     decides which of the other changes share a command.
@@ -93,8 +94,8 @@ def difference(
     if ("node", node.name) in refused:
         return []
     wanted_services = {
-        key: one.definition if key in renewed else _kept_tags(one.definition, catalog.services.get(key))
-        for key, one in registry.services.items()
+        key: item.definition if key in renewed else _kept_tags(item.definition, catalog.services.get(key))
+        for key, item in registry.services.items()
     }
     wanted_checks = registry.catalog_checks()
     gone = [key for key in sorted(catalog.services) if key not in wanted_services and ("removal", key) not in refused]
@@ -131,15 +132,15 @@ def difference(
 
 
 def claim(node: LocalNode, known: LocalNode | None) -> Register:
-    """Return the command that claims the node for this agent, before anything else on it is
-    changed. The metadata of a new node follows with its services."""
+    """Return the command that claims the node for this agent, which precedes all other writes. A
+    new node's metadata follows with its services."""
     if known is None:
         return Register(node.name, node.address, node.node_id)
     return _register(node, skip_node_update=known == node)
 
 
 def item_of(command: SyncCommand) -> Item:
-    """Return what a command refers to that can't be divided any further; see `apart`."""
+    """Return the item that an indivisible command refers to; see `split_command`."""
     if isinstance(command, Deregister):
         return ("removal", command.service_id or command.check_id)
     if command.services:
@@ -157,14 +158,15 @@ def batch_of(command: SyncCommand) -> Batch:
 
 
 def _kept_tags(definition: ServiceDefinition, known: ServiceDefinition | None) -> ServiceDefinition:
-    """Return the definition with the catalog's tags, if others may change them."""
+    """Return the definition with the catalog's tags if `enable_tag_override` is set."""
     if known is not None and definition.enable_tag_override:
         return msgspec.structs.replace(definition, tags=known.tags)
     return definition
 
 
 def _differs(wanted: CheckDefinition, known: CheckDefinition | None, hold_output: bool) -> bool:
-    # The first output of a check is written at once, so that people see why a new check is critical.
+    # A check's first output is written immediately, so that operators see why a new check is
+    # critical.
     if known is None or not hold_output or not known.output:
         return wanted != known
     return msgspec.structs.replace(wanted, output="") != msgspec.structs.replace(known, output="")
@@ -187,7 +189,7 @@ def _with_details(
 ) -> Register:
     return msgspec.structs.replace(
         command,
-        check_details=tuple(CheckDetails(one.id, details[one.id]) for one in changes.checks if one.id in details),
+        check_details=tuple(CheckDetails(item.id, details[item.id]) for item in changes.checks if item.id in details),
         later_fields=command.later_fields
         + tuple(LaterFields("service", one.id, fields[one.id]) for one in changes.services if fields[one.id]),
     )
@@ -197,7 +199,7 @@ def _command(template: Register, batch: Batch) -> SyncCommand:
     """Return the command that writes a batch, with the node and the matching details of `template`."""
     if template.skip_node_update and len(batch) == len(batch.removed_checks) == 1:
         return Deregister(template.node, check_id=batch.removed_checks[0])
-    service_ids, check_ids = {one.id for one in batch.services}, {one.id for one in batch.checks}
+    service_ids, check_ids = {item.id for item in batch.services}, {item.id for item in batch.checks}
     return msgspec.structs.replace(
         template,
         services=tuple(batch.services),
@@ -209,8 +211,8 @@ def _command(template: Register, batch: Batch) -> SyncCommand:
 
 
 def apart(command: SyncCommand, catalog: Mapping[str, CheckDefinition] = {}) -> list[SyncCommand]:
-    """Split a refused command by one step, to find out which part of it is refused. An indivisible
-    one is returned as it is. `catalog` has the catalog's checks. The node comes first, since the
+    """Split a rejected command one level, to isolate the rejected part. An indivisible command is
+    returned unchanged. `catalog` holds the catalog's checks. The node comes first, since the
     catalog accepts nothing else without it."""
     if not isinstance(command, Register) or not (changes := batch_of(command)):
         return [command]
@@ -226,28 +228,28 @@ def apart(command: SyncCommand, catalog: Mapping[str, CheckDefinition] = {}) -> 
 
 
 def misled_by(command: SyncCommand, catalog: CatalogCopy) -> str:
-    """Return the id of a service that others would look for in vain if this command is not carried
-    out, or "". The catalog says that it is healthy, or at another address or port than it is."""
+    """Return the id of a service whose catalog entry is misleading without this command, or "".
+    Such an entry shows a critical service as healthy, or has the wrong address or port."""
     if not isinstance(command, Register):
         return ""
-    for one in command.services:
-        known = catalog.services.get(one.id)
-        if known is not None and (known.address, known.port) != (one.address, one.port):
-            return one.id
+    for service in command.services:
+        known = catalog.services.get(service.id)
+        if known is not None and (known.address, known.port) != (service.address, service.port):
+            return service.id
     for check in command.checks:
-        shown = catalog.checks.get(check.id)
-        is_news = check.status == "critical" and (shown is None or shown.status != "critical")
-        if is_news and check.service_id in catalog.services:
+        in_catalog = catalog.checks.get(check.id)
+        turns_critical = check.status == "critical" and (in_catalog is None or in_catalog.status != "critical")
+        if turns_critical and check.service_id in catalog.services:
             return check.service_id
     return ""
 
 
 def take_over(catalog: CatalogCopy, command: SyncCommand) -> None:
     if isinstance(command, Register):
-        later = {(one.thing, one.id): one.values for one in command.later_fields}
+        later = {(item.thing, item.id): item.values for item in command.later_fields}
         if not command.skip_node_update:
-            about = command.node, command.address, command.node_id, command.meta, command.tagged_addresses
-            catalog.node = LocalNode(*about, later.get(("node", ""), {}))
+            node_fields = command.node, command.address, command.node_id, command.meta, command.tagged_addresses
+            catalog.node = LocalNode(*node_fields, later.get(("node", ""), {}))
         for service in command.services:
             catalog.services[service.id] = service
             catalog.later_fields[service.id] = later.get(("service", service.id), {})
@@ -266,7 +268,8 @@ def take_over(catalog: CatalogCopy, command: SyncCommand) -> None:
 
 
 def conflict_report(node: LocalNode, text: str) -> Register:
-    """Return the command that reports a conflict in the catalog. Its time shows that the conflict still exists."""
+    """Return the command that reports a conflict in the catalog. Its timestamp shows that the
+    conflict persists."""
     seen = time.strftime("seen at %Y-%m-%d %H:%M UTC", time.gmtime())
     check = CheckDefinition(
         CONFLICT_CHECK, "Two agents claim this node", "passing", output=text, notes=seen, type="agent"
@@ -282,27 +285,27 @@ class _Refusal(NamedTuple):
 
 
 class Refusals:
-    """What the catalog has refused, and when to try it again. Others must not wait for such an item,
-    so it is left out for 1 s, 2 s, 4 s and so on up to a minute, or until its definition changes."""
+    """Tracks the items that the catalog rejected, so that they don't block others. Each is skipped
+    with exponential backoff from 1 s to a minute, or until its definition changes."""
 
     def __init__(self) -> None:
         self._known: dict[Item, _Refusal] = {}
         self._tried_again: dict[Item, _Refusal] = {}
 
     def begin_round(self, what_of: Callable[[Item], object], now: float) -> frozenset[Item]:
-        """Return the items to leave out this time. All others are tried again. `end_round` forgets
-        those that are not refused again."""
-        self._tried_again |= {item: one for item, one in self._known.items() if one.until <= now}
+        """Return the items to skip in this round. All others are retried, and `end_round` forgets
+        those that succeed."""
+        self._tried_again |= {item: refusal for item, refusal in self._known.items() if refusal.until <= now}
         self._known = {item: one for item, one in self._known.items() if one.until > now and one.what == what_of(item)}
         return frozenset(self._known)
 
     def add(self, item: Item, what: object, error: CoorddError, now: float, max_s: float = MAX_S) -> None:
         before = self._tried_again.get(item)
-        pause = min(before.pause * 2, max_s) if before is not None else MIN_S
-        self._known[item] = _Refusal(error, what, now + pause, pause)
+        backoff = min(before.pause * 2, max_s) if before is not None else MIN_S
+        self._known[item] = _Refusal(error, what, now + backoff, backoff)
 
     def lasts(self, item: Item) -> bool:
-        """Return whether an item that is being tried again was refused for some seconds already."""
+        """Return whether an item being retried has already been rejected for several seconds."""
         before = self._tried_again.get(item)
         return before is not None and before.pause >= _LASTING * MIN_S
 
@@ -314,14 +317,15 @@ class Refusals:
         self._tried_again.clear()
 
     def error_of(self, item: Item) -> CoorddError | None:
-        """Return the last error of an item, or None. It stays while the item is being tried again."""
-        found = self._known.get(item) or self._tried_again.get(item)
-        return found.error if found is not None else None
+        """Return an item's last error, or None. The error is kept while the item is being
+        retried."""
+        refusal = self._known.get(item) or self._tried_again.get(item)
+        return refusal.error if refusal is not None else None
 
     @property
     def errors(self) -> dict[Item, CoorddError]:
-        return {item: one.error for item, one in self._known.items()}
+        return {item: refusal.error for item, refusal in self._known.items()}
 
     @property
     def next_attempt(self) -> float:
-        return min((one.until for one in self._known.values()), default=float("inf"))
+        return min((refusal.until for refusal in self._known.values()), default=float("inf"))

@@ -1,5 +1,5 @@
-"""The heartbeats of this node. While they arrive, the leader keeps the node's check `serfHealth`
-passing. The answers say how long to wait until the next one: longer in a large cluster."""
+"""Sends this node's heartbeats. While they arrive, the leader keeps the node's `serfHealth` check
+passing. Each response sets the next interval, which grows with the size of the cluster."""
 
 import asyncio
 import contextlib
@@ -21,24 +21,25 @@ log = logging.getLogger(__name__)
 _FIRST_INTERVAL_S = 1.0
 MIN_S, MAX_S = 0.1, 60.0
 LAG_S = 0.2
-"""Pause before a refused heartbeat is repeated: that server may not know the node yet."""
+"""Delay before retrying a rejected heartbeat. The server may not have applied the node's
+registration yet."""
 PATIENCE_S = 2.0
-"""Timeout of a heartbeat. A later answer would say nothing about the present."""
+"""Heartbeat timeout. A later response would be stale."""
 MIN_PAUSE_S = 15.0
 _HEARTBEATS_PER_REPORT = 15
 _SAMPLES = 5
-"""Measurements kept for each server. The shortest counts: busy hosts cause longer ones."""
+"""Round-trip samples kept per server. The minimum is used, because busy hosts inflate samples."""
 _SERVERS = 16
 _MIN_MOVE_S, _MIN_MOVE_SHARE = 0.001, 0.2
 
 
 class Position:
-    """The position of this node in the network.
+    """This node's network coordinate.
 
-    Each heartbeat measures the time to a server and back. From these times follows a coordinate, and
-    the distance between two coordinates is about the round-trip time between their nodes. It is
-    written to the catalog when the node has moved noticeably, at most every 15 s, and less often in
-    a large cluster.
+    Each heartbeat measures the round-trip time to a server and adjusts the coordinate, so that the
+    distance between two coordinates estimates the round-trip time between their nodes. The
+    coordinate is written to the catalog when it has moved significantly: at most every 15 s, and
+    less often in a large cluster.
     """
 
     def __init__(self, node: str, cluster: ClusterClient, clock: Callable[[], float] = time.monotonic) -> None:
@@ -86,9 +87,9 @@ class Position:
     def _has_moved(self) -> bool:
         if self._told is ORIGIN:
             return self.coordinate is not ORIGIN
-        way = round_trip(self._told, self.coordinate) - self._told.height - self.coordinate.height
+        distance = round_trip(self._told, self.coordinate) - self._told.height - self.coordinate.height
         size = round_trip(self._told, ORIGIN)
-        return way + abs(self._told.height - self.coordinate.height) > _MIN_MOVE_S + _MIN_MOVE_SHARE * size
+        return distance + abs(self._told.height - self.coordinate.height) > _MIN_MOVE_S + _MIN_MOVE_SHARE * size
 
 
 class Heartbeats:
@@ -105,11 +106,12 @@ class Heartbeats:
     ) -> None:
         """Prepare the heartbeats; `run` sends them. The callbacks are:
 
-        - `on_taken(monotonic time)`: a server has accepted a heartbeat.
+        - `on_accepted(monotonic time)`: a server accepted a heartbeat.
         - `on_unknown`: the catalog does not have this node.
-        - `on_denied`: the token lacks the permission. Called once, until a heartbeat is accepted again.
+        - `on_denied`: the token lacks permission. Called only once until a heartbeat is accepted
+          again.
         - `on_conflict`: the node belongs to another agent.
-        - `on_resumed`: a heartbeat is accepted after some were not.
+        - `on_resumed`: a heartbeat was accepted after failures.
         """
         self.taken_at: float | None = None
         """Monotonic time at which a server last accepted a heartbeat."""
@@ -124,14 +126,15 @@ class Heartbeats:
         self._on_resumed = on_resumed
         self._denied = False
         self._refused = False
-        """Whether the catalog did not have the node, or not as this agent's, at the last heartbeat."""
+        """Whether the last heartbeat was rejected because the node was missing or owned by another
+        agent."""
         self.interval = _FIRST_INTERVAL_S
         self._stopped = False
         self._wanted = asyncio.Event()
 
     def heartbeat_now(self) -> None:
-        """Send a heartbeat at once. The catalog has just accepted the node as this agent's, and
-        earlier heartbeats did not count for it."""
+        """Send a heartbeat immediately. Call this after claiming the node, because earlier
+        heartbeats did not count."""
         self._refused = False
         self._wanted.set()
 
@@ -150,16 +153,16 @@ class Heartbeats:
         problem = ""
         while not self._stopped:
             began = loop.time()
-            was, problem = problem, await self._heartbeat()
-            if problem and not was:
+            previous, problem = problem, await self._heartbeat()
+            if problem and not previous:
                 log.warning("heartbeat not taken: %s", problem)
-            elif was and not problem:
+            elif previous and not problem:
                 log.info("heartbeats are taken again")
                 self._on_resumed()
-            # A random part of the interval, so that the agents don't all send at the same time.
-            pause = min(self.interval, _FIRST_INTERVAL_S) if problem else self.interval
+            # Add jitter, so that agents don't all send at the same time.
+            delay = min(self.interval, _FIRST_INTERVAL_S) if problem else self.interval
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout_at(began + pause * random.uniform(0.85, 1.0)):  # noqa: S311
+                async with asyncio.timeout_at(began + delay * random.uniform(0.85, 1.0)):  # noqa: S311
                     await self._wanted.wait()
             self._wanted.clear()
 
@@ -195,8 +198,8 @@ class Heartbeats:
         return ""
 
     def _if_again(self, error: CoorddError) -> str:
-        """Return the error only if the heartbeat before was refused too: the node is registered
-        after the first refusal. Before the first accepted heartbeat nothing is a problem, since the
-        node may still belong to an earlier run of this agent."""
+        """Return the error only on a second consecutive rejection, since the first one triggers
+        registration. Errors before the first accepted heartbeat are ignored, because an earlier run
+        of this agent may still own the node."""
         again, self._refused = self._refused, True
         return str(error) if again and self.taken_at is not None else ""

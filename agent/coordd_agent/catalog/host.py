@@ -1,9 +1,8 @@
-"""This host as the catalog shows it, with an address that follows the host's.
+"""This host's node in the catalog, with an advertise address that tracks the host's.
 
-If the settings name no address, others reach this host at the local address of its connection to
-the servers. The network with the default route may lead nowhere, as in every virtual machine of
-Vagrant. Towards a server on this host itself, the way to the other servers counts, or else the
-default route.
+If no address is configured, the agent advertises the local address of its connection to the
+servers. The default route's network may be unreachable for others, as in every Vagrant VM. If the
+connected server is on this host, the route to the other servers is used, or else the default route.
 """
 
 import asyncio
@@ -40,8 +39,8 @@ SAME_ADDRESS = (
 
 class Host:
     def __init__(self, settings: AgentSettings, node_id: str, servers: Iterable[str]) -> None:
-        """`servers` are the addresses at which servers may be. Until one is reached, the host's
-        address is that towards them: its own services are in DNS before."""
+        """`servers` are candidate server addresses. Until one is connected, the route to them
+        determines the address, because local services are served over DNS even before that."""
         self._settings = settings
         self._node_id = node_id
         self._marks = " ".join(map(mark_of, proofs_of_host()))
@@ -50,8 +49,8 @@ class Host:
         self.follow((), servers)
 
     def follow(self, connected: Collection[str], listed: Iterable[str]) -> bool:
-        """Take over the host's present address. Returns whether it has changed. `connected` are the
-        numeric addresses of the connected servers, and `listed` those of all."""
+        """Update the advertise address, and return whether it changed. `connected` and `listed` are
+        the numeric addresses of the connected servers and of all servers."""
         if self._settings.address:
             return False
         address = _address_now(self.node.address, connected, listed)
@@ -70,43 +69,43 @@ class Host:
         self._look_now.set()
 
     async def look_for_twins(self, cluster: ClusterClient) -> None:
-        """Log it if another host tells the same address, until cancelled."""
-        told: list[str] = []
+        """Log a warning whenever another host advertises the same address, until cancelled."""
+        duplicates: list[str] = []
         while True:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_TWINS_S):
                     await self._look_now.wait()
             self._look_now.clear()
             with contextlib.suppress(CoorddError):
-                before, told = told, await _twins(cluster, self.node)
-                if told and told != before:
-                    log.warning(SAME_ADDRESS, " and ".join(told), self.node.address)
+                before, duplicates = duplicates, await _twins(cluster, self.node)
+                if duplicates and duplicates != before:
+                    log.warning(SAME_ADDRESS, " and ".join(duplicates), self.node.address)
 
 
 def _address_now(before: str, connected: Iterable[str], listed: Iterable[str]) -> str:
-    found = [one for one in map(source_towards, sorted(connected)) if one]
-    outside = list(filter(is_reachable, found)) or [
+    sources = [source for source in map(source_towards, sorted(connected)) if source]
+    outside = list(filter(is_reachable, sources)) or [
         one for one in map(source_towards, listed) if one and is_reachable(one)
     ]
     if outside:
         return before if before in outside else outside[0]
-    return present_host_address() if found else before
+    return present_host_address() if sources else before
 
 
 async def _twins(cluster: ClusterClient, node: LocalNode) -> list[str]:
-    """Return some other nodes with a living agent and the same address. Raises: CoorddError."""
+    """Return a few other nodes that have a live agent and the same address. Raises: CoorddError."""
     if not is_reachable(node.address):
         return []
     value = (await cluster.read(ListNodes(address=node.address))).value
     nodes = value.nodes if isinstance(value, Nodes) else ()
-    same = [one.node for one in nodes if one.node_id not in ("", node.node_id) and one.address == node.address]
+    same = [other.node for other in nodes if other.node_id not in ("", node.node_id) and other.address == node.address]
     return [name for name in same[:_MAX_TWINS] if await _is_alive(cluster, name)]
 
 
 async def _is_alive(cluster: ClusterClient, node: str) -> bool:
     value = (await cluster.read(NodeCatalog(node))).value
     checks = value.entries[0].checks if isinstance(value, Catalog) and value.entries else ()
-    return any((one.check.id, one.check.status) == (NODE_CHECK, "passing") for one in checks)
+    return any((info.check.id, info.check.status) == (NODE_CHECK, "passing") for info in checks)
 
 
 def describe_node(settings: AgentSettings, address: str, node_id: str) -> LocalNode:
@@ -126,9 +125,9 @@ def describe_node(settings: AgentSettings, address: str, node_id: str) -> LocalN
 
 
 def _tagged(address: str) -> dict[str, str]:
-    found = dict.fromkeys(("lan", "wan"), address)
+    tagged = dict.fromkeys(("lan", "wan"), address)
     try:
         version = ipaddress.ip_address(address).version
     except ValueError:
-        return found
-    return found | dict.fromkeys((f"lan_ipv{version}", f"wan_ipv{version}"), address)
+        return tagged
+    return tagged | dict.fromkeys((f"lan_ipv{version}", f"wan_ipv{version}"), address)

@@ -1,4 +1,4 @@
-"""Distances between hosts: by region and zone, or by their positions in the network."""
+"""Distances between hosts, by region and zone or by network coordinate."""
 
 import math
 from collections.abc import Callable, Mapping
@@ -20,14 +20,15 @@ UNKNOWN = Location()
 
 
 def here_of(node: str, settings: AgentSettings, zone_key: str) -> Location:
-    """Return the location from the settings, or the zone from the metadata under `zone_key`."""
+    """Return this host's location. If no zone is configured, it comes from the metadata key
+    `zone_key`."""
     return Location(node, settings.zone or settings.meta.get(zone_key, ""), settings.region)
 
 
 def distance(here: Location, later: Mapping[str, FieldValue], node_zone: str = "") -> int:
-    """Return 0 for a service in this host's zone, 1 for one in its region, and 2 for all others.
-    `later` are the service's fields. If they name no zone, `node_zone` is used. Zones in two
-    regions may have the same name, and are different zones then."""
+    """Return 0 for a service in this host's zone, 1 for one in its region, and 2 otherwise. `later`
+    holds the service's extension fields, whose zone defaults to `node_zone`. Zones with the same
+    name in different regions are distinct."""
     region, zone = later.get("region", ""), later.get("zone", node_zone)
     if here.zone and zone == here.zone and (not region or not here.region or region == here.region):
         return 0
@@ -35,22 +36,22 @@ def distance(here: Location, later: Mapping[str, FieldValue], node_zone: str = "
 
 
 def seconds_from(node: str, places: Mapping[str, Coordinate], *, itself_first: bool = True) -> Callable[[str], float]:
-    """Return a function that returns the round-trip time in seconds from this node to another one,
-    or infinity if a position is not known. `places` has the positions by node name in lower case.
-    With `itself_first`, the node is nearer to itself than to any other, even without a position."""
+    """Return a function that estimates the round-trip time in seconds from `node` to another node,
+    or infinity if a coordinate is unknown. `coordinates` is keyed by lowercase node name. With
+    `itself_first`, `node` sorts before all others, even without a coordinate."""
     here = places.get(node.lower())
 
     def seconds(other: str) -> float:
         if itself_first and other.lower() == node.lower():
             return -1.0
-        place = places.get(other.lower())
-        return math.inf if here is None or place is None else round_trip(here, place)
+        coordinate = places.get(other.lower())
+        return math.inf if here is None or coordinate is None else round_trip(here, coordinate)
 
     return seconds
 
 
 def inherited(settings: AgentSettings) -> dict[str, FieldValue]:
-    """Return the region and the zone of this host, for services that set neither. A service that
-    sets one of them inherits nothing: one in another region is in none of this host's zones."""
-    given = {one.name: getattr(settings, one.name) for one in LATER if one.of_host}
-    return {name: value for name, value in given.items() if value}
+    """Return this host's region and zone, for services that set neither. A service that sets one
+    inherits nothing, because another region has none of this host's zones."""
+    values = {field.name: getattr(settings, field.name) for field in LATER if field.of_host}
+    return {name: value for name, value in values.items() if value}

@@ -1,4 +1,4 @@
-"""Finding a node by its id, or by the beginning of its id if no other node's id begins like that."""
+"""Looks up a node by its id, or by a unique prefix of its id."""
 
 import re
 from collections.abc import Callable, Iterable
@@ -6,7 +6,8 @@ from typing import TypeVar
 
 _T = TypeVar("_T")
 _ID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
-# Consul accepts two digits. But then the name of a removed node may lead to another node, whose id begins like it.
+# Consul accepts two digits, but then a removed node's name could match the prefix of another node's
+# id.
 _PART = re.compile(r"[0-9a-f]{8}[0-9a-f-]{0,28}", re.IGNORECASE)
 
 
@@ -19,5 +20,5 @@ def is_part_of_id(text: str) -> bool:
 
 
 def of_id(nodes: Iterable[_T], part: str, id_of: Callable[[_T], str]) -> _T | None:
-    found = [node for node in nodes if id_of(node).startswith(part.lower())]
-    return found[0] if len(found) == 1 else None
+    matches = [node for node in nodes if id_of(node).startswith(part.lower())]
+    return matches[0] if len(matches) == 1 else None

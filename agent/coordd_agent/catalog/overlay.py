@@ -37,7 +37,7 @@ LINGER_S = 20.0
 
 
 def local_checks(node: str, registry: Registry) -> tuple[CheckInfo, ...]:
-    """Return this host's checks by id, including those that stand for maintenance."""
+    """Return this host's checks sorted by id, including maintenance checks."""
     checks = []
     for _, check in sorted(registry.catalog_checks().items()):
         service = registry.services.get(check.service_id)
@@ -128,7 +128,8 @@ class _Snapshot:
 
 
 def _updated(cached: CheckInfo | None, local: CheckInfo) -> CheckInfo:
-    """Return the local check with what only the catalog knows, such as its indexes."""
+    """Return the local check, with catalog-only fields such as indexes taken from the cached
+    one."""
     if cached is None:
         return local
     return replace(cached, check=local.check, service_name=local.service_name, service_tags=local.service_tags)
@@ -148,7 +149,7 @@ class LocalOverlay:
     def __init__(
         self, registry: Registry, syncer: AntiEntropy, cluster: ClusterClient, on_change: Callable[[], None]
     ) -> None:
-        """`on_change` is called when `apply` may return other results than before."""
+        """`on_change` is called when the results of `apply` may have changed."""
         self._registry = registry
         self._syncer = syncer
         self._cluster = cluster
@@ -157,7 +158,7 @@ class LocalOverlay:
         self._linger: asyncio.TimerHandle | None = None
 
     def apply(self, query: object, cached: QueryResult, authorizer: Authorizer | None) -> QueryResult:
-        """Return a cached result with this host's present state. Rows are added only if `authorizer`
+        """Overlay this host's current state on a cached result. Rows are added only if `authorizer`
         may read them."""
         if not self._is_active or self._syncer.has_conflict:
             return cached
@@ -178,7 +179,7 @@ class LocalOverlay:
         return health if health.entries else None
 
     def registry_changed(self, checks: Collection[str]) -> None:
-        """Take note of new results of these checks, or of new registrations if there are none."""
+        """Handle new results for these checks, or changed registrations if `checks` is empty."""
         snapshot, states = self._cached_snapshot, self._registry.checks
         if snapshot and checks and all(snapshot.checks[key].check.status == states[key].status for key in checks):
             return  # as in the catalog, outputs may lag

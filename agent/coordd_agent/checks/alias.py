@@ -1,5 +1,5 @@
-"""The alias check: it has the status of another service or node, which may be registered at any
-agent. It has no interval, but is updated when a check here or at the other node changes."""
+"""The alias check, which mirrors the status of a service or node on any agent. It has no interval:
+it updates when the target's checks change."""
 
 import asyncio
 import contextlib
@@ -17,7 +17,7 @@ from coordd_agent.cluster.client import ClusterClient
 from coordd_agent.services.registry import Registry
 
 FOLD_S = 0.1
-"""Changes within this time are handled together: among hundreds of checks, some change all the time."""
+"""Changes within this time are coalesced. With hundreds of checks, some are always changing."""
 _RETRY_S, _MAX_RETRY_S = 0.5, 15.0
 
 
@@ -42,8 +42,8 @@ async def follow_registry(
 
 
 async def follow_catalog(spec: CheckSpec, cluster: ClusterClient, report: Callable[[Outcome], None]) -> None:
-    """Report the status of a target on another node, and each change of it, until cancelled. While
-    no server can be reached, the last status stays."""
+    """Report the status of a target on another node, and each change of it, until cancelled. The
+    last status is kept while no server is reachable."""
     backoff = Backoff(_RETRY_S, _MAX_RETRY_S)
     while True:
         with contextlib.suppress(CoorddError):
@@ -55,8 +55,8 @@ async def follow_catalog(spec: CheckSpec, cluster: ClusterClient, report: Callab
 
 
 def _checks_here(registry: Registry, service_id: str, without: str) -> Iterator[_Check]:
-    """Yield the checks of the service and those of this host. The alias itself (`without`) is left
-    out: it may be a check of this host, and must not depend on itself."""
+    """Yield the checks of the service and of this host, except `without`, the alias check. That may
+    be a host check, and must not depend on itself."""
     for check_id, state in registry.checks.items():
         if state.service_id in ("", service_id) and check_id != without:
             yield _Check(state.spec.name, state.status, state.output)
@@ -66,7 +66,7 @@ def _checks_here(registry: Registry, service_id: str, without: str) -> Iterator[
 
 def _in_catalog(spec: CheckSpec, value: QueryResult) -> Outcome:
     entry = next(iter(value.entries), None) if isinstance(value, Catalog) else None
-    if entry is None or (spec.alias and all(one.service.id != spec.alias for one in entry.services)):
+    if entry is None or (spec.alias and all(item.service.id != spec.alias for item in entry.services)):
         return _absent(spec)
     checks = (one.check for one in entry.checks)
     return _worst(_Check(one.name, one.status, one.output) for one in checks if one.service_id in ("", spec.alias))
@@ -80,8 +80,8 @@ def _absent(spec: CheckSpec) -> Outcome:
 
 
 def _worst(checks: Iterable[_Check]) -> Outcome:
-    """Return the worst status, with a text as in Consul."""
-    worst = max(checks, key=lambda one: severity(one.status), default=None)
+    """Return the worst status, with Consul's output."""
+    worst = max(checks, key=lambda check: severity(check.status), default=None)
     if worst is None or worst.status == "passing":
         return Outcome("passing", "All checks passing." if worst else "No checks found.")
     return Outcome(worst.status, f'Aliased check "{worst.name}" failing: {worst.output}')

@@ -15,11 +15,11 @@ from coordd_agent.checks.schedule import Outcome
 
 TABLES = Path("/proc/net")
 _LISTENING = {"tcp": "0A", "udp": "07"}
-"""State of a socket that accepts traffic from anybody, as the kernel's tables show it."""
+"""The state of a listening socket in the kernel's tables."""
 
 
 def judge(spec: CheckSpec, percent: float, text: str) -> Outcome:
-    """Compare a measured percentage with the two limits of a check."""
+    """Compare a measured percentage with the check's warning and critical thresholds."""
     warning_above, critical_above = limits_of(spec)
     if percent > critical_above:
         return Outcome("critical", f"{text}, more than {critical_above:g} %")
@@ -29,36 +29,38 @@ def judge(spec: CheckSpec, percent: float, text: str) -> Outcome:
 
 
 async def disk(spec: CheckSpec, network: Network) -> Outcome:
-    """Judge how full the file system with this path is. Space that is reserved for root counts as used."""
+    """Check the usage of the file system that contains this path. Space reserved for root counts as
+    used."""
     usage = await network.threads.call(psutil.disk_usage, spec.disk)
     return judge(spec, usage.percent, f"{spec.disk}: {usage.percent:g} % used, {usage.free / 2**30:.1f} GiB free")
 
 
 async def load(spec: CheckSpec, network: Network) -> Outcome:
-    """Judge the five-minute load average for each processor."""
+    """Check the five-minute load average per CPU."""
     average, available = psutil.getloadavg()[1], cpus()
     return judge(spec, 100 * average / available, f"load: {average:.2f} on {available:g} processors")
 
 
 async def memory(spec: CheckSpec, network: Network) -> Outcome:
-    """Judge how much memory is used, of the host or of the agent's container."""
+    """Check the memory usage of the host, or of the agent's container."""
     percent = memory_usage().percent
     return judge(spec, percent, f"memory: {percent:g} % used")
 
 
 async def process(spec: CheckSpec, network: Network) -> Outcome:
-    found = (await network.threads.call(_process_names))[spec.process]
-    return Outcome("passing" if found else "critical", f"{found} processes are named {spec.process}")
+    count = (await network.threads.call(_process_names))[spec.process]
+    return Outcome("passing" if count else "critical", f"{count} processes are named {spec.process}")
 
 
 def _process_names() -> Counter[str]:
-    """Count the running processes by name, without zombies: they have ended."""
-    running = (one.info for one in psutil.process_iter(["name", "status"]))
+    """Count running processes by name, excluding zombies."""
+    running = (item.info for item in psutil.process_iter(["name", "status"]))
     return Counter(one["name"] for one in running if one["status"] != psutil.STATUS_ZOMBIE)
 
 
 async def listener(spec: CheckSpec, network: Network) -> Outcome:
-    """Look for somebody who listens on the port, without a connection that the service would notice."""
+    """Check that the port has a listener, without making a connection that the service would
+    notice."""
     port, protocol = split_port(spec.listener)
     is_open = port in await network.threads.call(_open_ports, protocol)
     text = f"port {port}/{protocol}: {'open' if is_open else 'nothing listens'}"
@@ -66,7 +68,7 @@ async def listener(spec: CheckSpec, network: Network) -> Outcome:
 
 
 def _open_ports(protocol: str) -> set[int]:
-    # psutil would also look at every open file of every process, to find out which one uses the port.
+    # psutil would also scan every process's open files to find the port's owner.
     ports = set()
     for name in (protocol, protocol + "6"):
         path = TABLES / name

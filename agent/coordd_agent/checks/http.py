@@ -1,11 +1,11 @@
 """The HTTP check: 2xx is passing, 429 is warning, everything else is critical.
 
-Only the status line decides. An HTTP library would refuse an answer with a large header, an unknown
-encoding or a body that ends early, so this module reads answers itself.
+Only the status line matters. An HTTP library would reject a response with a large header, an
+unknown encoding or a truncated body, so this module parses responses itself.
 
-Each run sends its request on a new connection: an old one might still work when nothing listens any
-more. No proxy is used. Link-local addresses are refused unless the settings allow them, because
-clouds offer credentials there.
+Each run uses a new connection, because an old one might still work after the listener is gone. No
+proxy is used. Link-local addresses are refused unless the settings allow them, because cloud
+metadata services serve credentials there.
 """
 
 import asyncio
@@ -23,11 +23,11 @@ _USER_AGENT = "coordd-agent health check"
 MAX_REDIRECTS = 10
 MAX_HEADERS = 1_000
 BODY_S = 1.0
-"""Longest wait for the part of the body that is shown, once the status is known."""
+"""How long to wait, after the status line, for the part of the body that goes into the output."""
 MAX_BODY_BYTES = 32 * 1024 * 1024
 """How much of a body is read. Most of it is discarded, but closing earlier would fail the service's write."""
 _MIN_CHUNK_BYTES = 512
-"""What a chunk counts as at least, which bounds the number of chunks."""
+"""Minimum size charged for each chunk, which bounds the number of chunks."""
 _READ_BYTES = 256 * 1024
 _BRACKETED_HOST = re.compile(r"\A((?:[A-Za-z][A-Za-z0-9+.-]*:)?//(?:[^/?#]*@)?)\[([^\]:/?#]+)\]")
 _STATUS_LINE = re.compile(rb"HTTP/\d(?:\.\d)? (\d{3})(?: (.*?))?\s*")
@@ -35,7 +35,7 @@ _METHOD = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
 """A token as defined in RFC 9110."""
 _UNWRITTEN = re.compile(r"[\x00-\x08\x0a-\x1f\x7f]")
 _IN_URLS = "/%:@!$&'()*+,;=~?"
-"""Characters that may stand in a URL unquoted, besides letters and digits."""
+"""Characters besides letters and digits that need no percent-encoding."""
 _DEFAULT_PORTS = {"http": 80, "https": 443}
 
 
@@ -54,23 +54,23 @@ class _HttpResponse(NamedTuple):
 
 
 async def http(spec: CheckSpec, network: Network) -> Outcome:
-    ends = asyncio.get_running_loop().time() + spec.timeout_ms / 1000
+    deadline = asyncio.get_running_loop().time() + spec.timeout_ms / 1000
     request = _Request(spec.method, _without_brackets(spec.http), spec.headers, spec.body.encode())
-    answer = await _exchange(request, spec, network, ends)
+    response = await _exchange(request, spec, network, deadline)
     for _ in range(MAX_REDIRECTS if spec.follow_redirects else 0):
-        if answer.status not in (301, 302, 303, 307, 308) or not answer.location:
+        if response.status not in (301, 302, 303, 307, 308) or not response.location:
             break
-        request = _redirected(request, answer)
-        answer = await _exchange(request, spec, network, ends)
+        request = _redirected(request, response)
+        response = await _exchange(request, spec, network, deadline)
     if urlsplit(request.url).netloc != urlsplit(_without_brackets(spec.http)).netloc:
         # Show only the status. Otherwise a service could redirect the check to a page that only this host may read, and so
         # make it public.
-        answer = answer._replace(body=b"")
-    line = f"HTTP {spec.method} {spec.http}: {answer.status} {answer.reason}"
-    text = f"{line} Output: {answer.body.decode(errors='replace')}"
-    if answer.status == 429:
+        response = response._replace(body=b"")
+    line = f"HTTP {spec.method} {spec.http}: {response.status} {response.reason}"
+    text = f"{line} Output: {response.body.decode(errors='replace')}"
+    if response.status == 429:
         return Outcome("warning", text)
-    return Outcome("passing" if 200 <= answer.status < 300 else "critical", text)
+    return Outcome("passing" if 200 <= response.status < 300 else "critical", text)
 
 
 def _without_brackets(url: str) -> str:
@@ -93,7 +93,7 @@ def _redirected(request: _Request, answer: _HttpResponse) -> _Request:
 
 
 async def _exchange(request: _Request, spec: CheckSpec, network: Network, ends: float) -> _HttpResponse:
-    """Send one request. `ends` is when the whole run must have ended, by the event loop's clock."""
+    """Send one request. `run_deadline` is the deadline of the whole run, in event loop time."""
     url = urlsplit(request.url)
     # As in programs written in Go, `http://:80/` means this host.
     host = unquote(url.hostname or ("localhost" if url.port else ""))
@@ -145,23 +145,24 @@ def _to_bytes(request: _Request, url: SplitResult) -> bytes:
 
 
 async def read_status(reader: asyncio.StreamReader) -> tuple[int, str]:
-    """Read the status and its reason. Raises: ValueError if the other side does not speak HTTP;
-    ConnectionError if it closes the connection without an answer."""
+    """Read the status code and reason. Raises: ValueError if the peer does not speak HTTP,
+    ConnectionError if it closes the connection without responding."""
     while True:
         line = await reader.readline()
         if not line:
             raise ConnectionError("the connection was closed without an answer")
-        found = _STATUS_LINE.fullmatch(line)
-        if found is None:
+        match = _STATUS_LINE.fullmatch(line)
+        if match is None:
             raise ValueError(f"no answer of HTTP/1: {line[:100]!r}")
-        status = int(found[1])
+        status = int(match[1])
         if status >= 200 or status == 101:
-            return status, (found[2] or b"").decode("latin-1")
-        await read_headers(reader, {})  # skip an interim answer; the final one follows
+            return status, (match[2] or b"").decode("latin-1")
+        await read_headers(reader, {})  # skip a 1xx response; the final one follows
 
 
 async def read_headers(reader: asyncio.StreamReader, into: dict[bytes, bytes]) -> None:
-    """Read the headers, by names in lower case. Raises: ValueError if they are too long or too many."""
+    """Read the headers into `into`, with lowercase names. Raises: ValueError if they are too long
+    or too many."""
     for _ in range(MAX_HEADERS):
         line = (await reader.readline()).strip()
         if not line:

@@ -1,1 +1,1 @@
-"""Answers the requests of programs on this host, or passes them on to the cluster."""
+"""Handles requests from local clients, or forwards them to the cluster."""

@@ -1,4 +1,4 @@
-"""The facts about the agent that the HTTP API uses."""
+"""The view of the agent that the HTTP API's handlers use."""
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -62,8 +62,8 @@ class AboutAgent:
 
 
 class _SeenRemote(AboutAgent):
-    """The agent for a request to another datacenter. What concerns this host is missing, because
-    that datacenter has judged the caller's token."""
+    """The view for a request to a remote datacenter. It hides this host's state, because only that
+    datacenter has authorized the caller's token."""
 
     def __init__(self, agent: AboutAgent, there: Datacenter) -> None:
         self.datacenter = there.name

@@ -1,4 +1,4 @@
-"""What operators ask of a running agent: read files again, use another token, leave the cluster."""
+"""Operator actions on a running agent: reload, change tokens, leave the cluster."""
 
 import asyncio
 import logging
@@ -21,7 +21,7 @@ log = logging.getLogger(__name__)
 
 _LEAVE_S = 5.0
 _LAST_ANSWER_S = 0.2
-"""Time to send the last answer before the agent ends."""
+"""Time to send the last response before the agent exits."""
 
 
 @dataclass
@@ -43,9 +43,9 @@ class Control:
     """Reads the certificates again. Raises: ConfigError."""
 
     async def reload(self) -> dict[str, str]:
-        """Read all files again. Returns the service files with errors, and the reason for each;
-        their previous content stays. Raises: ConfigError or StorageError if another file can't
-        be read; RequestError."""
+        """Reload all files, and return the errors by service file. Those files keep their previous
+        definitions. Raises: ConfigError or StorageError if any other file can't be read;
+        RequestError."""
         self.settings.use()
         self.tokens.read()
         self.reload_certificates()
@@ -57,16 +57,16 @@ class Control:
         return self.registrar.file_faults
 
     async def reload_or_tell(self) -> None:
-        """Do the same, but raise InvalidError with a line for each file with errors."""
+        """Reload, and raise InvalidError with one line for each file that has errors."""
         try:
-            faults = await self.reload()
+            errors = await self.reload()
         except (ConfigError, StorageError) as error:
             raise InvalidError(f"not reloaded: {error}") from error
-        if faults:
-            raise InvalidError("\n".join(f"not reloaded: {file}: {fault}" for file, fault in sorted(faults.items())))
+        if errors:
+            raise InvalidError("\n".join(f"not reloaded: {file}: {reason}" for file, reason in sorted(errors.items())))
 
     async def reload_and_log(self) -> None:
-        """Do the same for SIGHUP. Errors go to the log."""
+        """Reload on SIGHUP, logging any errors."""
         try:
             await self.reload()
         except CoorddError as error:
@@ -82,7 +82,8 @@ class Control:
         self.syncer.look_again()
 
     def _use_tokens(self) -> bool:
-        """Let all parts use the present tokens. Returns whether the agent's own token has changed."""
+        """Pass the current tokens to all components, and return whether the agent's own token
+        changed."""
         if self.tokens.dns != self.cache.token:
             self.cache.token = self.tokens.dns
             self.cache.renew()
@@ -94,8 +95,8 @@ class Control:
         return True
 
     async def leave(self) -> None:
-        """Remove this node from the catalog, and then end the agent. If no server can be reached,
-        the node stays in the catalog and is shown as failed."""
+        """Deregister this node, then shut down the agent. If no server is reachable, the node stays
+        in the catalog and shows as failed."""
         self.syncer.stop()
         self.beats.stop()
         try:

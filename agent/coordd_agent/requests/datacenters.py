@@ -1,9 +1,9 @@
-"""The joined datacenters, as far as this agent's callers ask for them.
+"""The remote datacenters that this agent's clients have sent requests to.
 
-A `Datacenter` has the same parts as the agent has for its own one, made of the same classes over
-`cluster/remote.py` when somebody first asks for it. The servers refuse unknown names at once, and
-nothing is kept of them here. A datacenter judges its own tokens, so it has no way to the services,
-checks and settings of this host.
+A `Datacenter` is created on first use. It has the same components as the agent has for the local
+datacenter, built on `cluster/remote.py`. The servers reject unknown names immediately, and those
+are not cached. A remote datacenter authorizes its own tokens, so it gets no access to this host's
+services, checks and settings.
 """
 
 import time
@@ -42,7 +42,7 @@ class Datacenter:
         self.requests = Requests(self._remote, subscriptions, self.authorizers, None, start_task)
 
     async def look(self) -> None:
-        """Ask for its servers, and whether it has access control. Raises: RequestError."""
+        """Fetch the datacenter's servers, and whether it has ACLs enabled. Raises: RequestError."""
         self.looked_at = time.monotonic()
         reply = await self._remote.request(ServersRequest(), timeout=_LOOK_S)
         self.servers = request_types.expect(reply, Servers).servers
@@ -50,11 +50,11 @@ class Datacenter:
 
 
 class Failover(NamedTuple):
-    """What a prepared query has found in other datacenters."""
+    """The result of a prepared query's failover to other datacenters."""
 
     instances: tuple[HealthEntry, ...] = ()
     datacenter: str = ""
-    """The last one that was asked, or "" if none was."""
+    """The last datacenter queried, or ""."""
     asked: int = 0
 
 
@@ -67,43 +67,44 @@ class Datacenters:
         self._lookups: dict[str, Future[Datacenter | CoorddError]] = {}
 
     async def find(self, name: str) -> Datacenter:
-        """Raises: NoPathError if there is none or it can't be reached; RequestError."""
-        there = self._known.get(name)
-        if there is None:
+        """Return a remote datacenter. Raises: NoPathError if it is unknown or unreachable;
+        RequestError."""
+        datacenter = self._known.get(name)
+        if datacenter is None:
             if isinstance(result := await self._lookup(name).future(), CoorddError):
                 raise result.with_traceback(None)
             return result
-        if time.monotonic() - there.looked_at > _FRESH_S:
-            there.looked_at = time.monotonic()
-            self._start_task(self._look_again(there))
-        return there
+        if time.monotonic() - datacenter.looked_at > _FRESH_S:
+            datacenter.looked_at = time.monotonic()
+            self._start_task(self._look_again(datacenter))
+        return datacenter
 
     async def names(self) -> tuple[str, ...]:
         """Return the joined datacenters, the nearest first. Raises: CoorddError."""
         return await joined(self._cluster)
 
     async def fail_over(self, prepared: PreparedQueryInfo, token: str, failed: str) -> Failover:
-        """Look for instances in the datacenters that a prepared query names, until one has some.
-        One that can't be reached counts as one without instances.
+        """Try a prepared query's failover datacenters in order until one has instances. An
+        unreachable datacenter counts as empty.
 
-        `failed` is the datacenter of the query. `token` is one of there, and must allow to read the
-        service, unless the query has a token of its own.
+        `failed` is the query's own datacenter. `token` must be valid there and have read permission
+        on the service, unless the query has its own token.
         """
         query = prepared.query
         names = [name for name in (self._here, *await self.names()) if name != failed]
-        found = Failover()
+        result = Failover()
         body = Read(instances_query(prepared, is_known=failed == self._here), "stale")
         for name in failover_order(query, names):
-            found = Failover((), name, found.asked + 1)
-            there = Remote(self._cluster, name, by_own_token=True) if name != self._here else self._cluster
+            result = Failover((), name, result.asked + 1)
+            target = Remote(self._cluster, name, by_own_token=True) if name != self._here else self._cluster
             try:
-                reply = await there.ask(request_types.relay(body, token, _LOOK_S))
+                reply = await target.ask(request_types.relay(body, token, _LOOK_S))
                 health = request_types.expect(request_types.expect(reply, ReadResult).value, Health)
             except CoorddError:
                 continue
             if instances := chosen(query, health):
-                return found._replace(instances=instances)
-        return found
+                return result._replace(instances=instances)
+        return result
 
     def _lookup(self, name: str) -> Future[Datacenter | CoorddError]:
         """Return the running lookup of a name, or start one. Raises: BusyError."""
@@ -116,17 +117,17 @@ class Datacenters:
         return self._lookups[name]
 
     async def _look_up(self, name: str) -> None:
-        there = Datacenter(name, self._cluster, self._start_task)
+        datacenter = Datacenter(name, self._cluster, self._start_task)
         try:
-            await there.look()
+            await datacenter.look()
         except Exception as error:
             self._lookups.pop(name).come(answerable(error))
         else:
-            self._known[name] = there
-            self._lookups.pop(name).come(there)
+            self._known[name] = datacenter
+            self._lookups.pop(name).come(datacenter)
 
     async def _look_again(self, there: Datacenter) -> None:
         try:
             await there.look()
         except CoorddError:
-            there.looked_at = 0.0  # the next request looks again
+            there.looked_at = 0.0  # the next request retries

@@ -1,12 +1,11 @@
-"""The way of every request to its answer, with the same limits, permissions and errors over the
-local socket and over HTTP.
+"""Dispatches requests, with the same limits, permissions and errors for the local socket and HTTP.
 
-The agent answers what concerns its own services and checks, and sends everything else to the
-cluster with the caller's token. Reads are shared (`shared_reads.py`). One that waits for a change waits in
-the agent, on a shared subscription.
+The agent handles requests about its own services and checks, and forwards everything else to the
+cluster with the caller's token. Identical reads are coalesced (`shared_reads.py`). Blocking queries
+wait in the agent, on a shared subscription.
 
-Beyond `MAX_REQUESTS`, the local socket and Consul's API refuse requests, and their clients retry.
-etcd's clients don't, so their requests wait in a queue (`Requests.queued`).
+Beyond `MAX_REQUESTS`, the local socket and Consul's API apply backpressure by rejecting requests,
+and their clients retry. etcd's clients don't, so their requests are queued (`Requests.queued`).
 """
 
 import asyncio
@@ -37,32 +36,33 @@ from coordd_agent.internal_errors import answerable
 from coordd_agent.requests.local_requests import LocalRequests
 
 MAX_REQUESTS = 1024
-"""Limit for requests at the same time, not counting reads that wait for a change."""
+"""Limit on concurrent requests, excluding blocking queries."""
 MAX_REMOTE_REQUESTS = 512
-"""The same for one remote datacenter: a server passes on no more for one connection."""
+"""The limit per remote datacenter. A server forwards no more than this for one connection."""
 MAX_SENT_FROM_QUEUE = 512
-"""The same for requests that wait in a queue instead of being refused."""
+"""The limit on concurrent requests for APIs that queue instead of rejecting."""
 _REQUEST_BYTES = 256 * 1024
-"""A request counts once more for each so many bytes."""
+"""A request takes one extra slot for each multiple of this size."""
 MAX_WAITING = 20_000
 _MIN_BUDGET_S = 0.001
 LAG_S = 0.05
-"""Pause before asking a server again that has not applied the change yet."""
+"""Delay before retrying a server that has not applied the change yet."""
 
 _LOOKS = 4
-"""How often a server, which may be a little behind, is asked for its index before a cluster counts as another one."""
+"""How often to poll a server's index, which may lag, before concluding that a client's index is
+from another cluster."""
 
 T = TypeVar("T")
 AnyBody: TypeAlias = Body | LocalBody
 
-OF_THIS_HOST = "this concerns the agent's own host: ask for it without another datacenter"
+OF_THIS_HOST = "this request is about the agent's own host: omit the datacenter"
 
 
 def time_left(deadline: float) -> float:
     """Return the seconds until a deadline of the monotonic clock. Raises: TimedOutError."""
     left = deadline - time.monotonic()
     if left <= 0:
-        raise TimedOutError("the request's time is over")
+        raise TimedOutError("deadline exceeded")
     return left
 
 
@@ -85,7 +85,7 @@ async def _report(request: Awaitable[ReplyBody], then: Callable[[Any], None]) ->
 class Cached(NamedTuple):
     result: ReadResult
     hit: bool
-    """Whether the result was there before the request."""
+    """Whether the result was already cached."""
     age_s: float
     """How many seconds ago the result was last known to be up to date."""
 
@@ -99,7 +99,7 @@ class Requests:
         own: LocalRequests | None,
         start_task: StartTask,
     ) -> None:
-        """`own` answers what concerns this host, or is None for another datacenter."""
+        """`local` handles requests about this host, and is None for a remote datacenter."""
         maximum = MAX_REMOTE_REQUESTS if isinstance(cluster, Remote) else MAX_REQUESTS
         self._open = TokenQuota("requests", maximum, "requests at once", authorizers, _REQUEST_BYTES)
         self._waits = TokenQuota("waiting_reads", MAX_WAITING, "reads that wait for a change", authorizers, QUERY_BYTES)
@@ -112,7 +112,7 @@ class Requests:
         self._start_task = start_task
         self._looking: asyncio.Task[None] | None = None
         self._reached: Index | None = None
-        """The index that a server had reached when it was last asked, or None if it did not answer."""
+        """A server's applied index at the last poll, or None if the poll failed."""
 
     @property
     def waiting(self) -> int:
@@ -127,9 +127,8 @@ class Requests:
         return other
 
     async def ask(self, body: AnyBody, token: str, budget_s: float, server: str = "") -> ReplyBody:
-        """Answer a request within `budget_s`. `server` is the client address of the only one that
-        can answer, if there is such a one. Raises: RequestError, or TransportError once the
-        agent stops."""
+        """Handle a request within `budget_s`. `server`, if set, is the client address of the server
+        that must handle it. Raises: RequestError, or TransportError once the agent stops."""
         if isinstance(body, Read) and body.waits:
             return await self._wait(body, token, budget_s)
         held, budget_s = await self._admit(body, token, budget_s)
@@ -149,25 +148,25 @@ class Requests:
             self._open.release(held)
 
     def join(self, body: Read, token: str, budget_s: float) -> Future[ReadResult | CoorddError]:
-        """Do the same as `ask` for a read, without a task for each caller. Callers who share a read
-        take one place together. Raises: BusyError, or TransportError once the agent stops."""
+        """Like `ask` for a read, but without a task per caller. Callers that share a read share one
+        quota slot. Raises: BusyError, or TransportError once the agent stops."""
         size = encoded_size(body)
         if self._open.needs_lookup(token, size):
-            later: Future[ReadResult | CoorddError] = Future()
-            self._start_task(_report(self.ask(body, token, budget_s), later.come))
-            return later
+            future: Future[ReadResult | CoorddError] = Future()
+            self._start_task(_report(self.ask(body, token, budget_s), future.come))
+            return future
         held = self._open.acquire(token, size)
         known = len(self._reads)
-        found = self._reads.join(body, token, budget_s)
+        shared = self._reads.join(body, token, budget_s)
         if len(self._reads) > known:
-            found.then(lambda reply: self._finish(held, token, reply))
+            shared.then(lambda reply: self._finish(held, token, reply))
         else:
             self._open.release(held)
-        return found
+        return shared
 
     def post(self, body: Write, token: str, budget_s: float, then: Callable[[ReplyBody | CoorddError], None]) -> None:
-        """Do the same as `ask` for a write, and call `then` with the answer or the error. Raises:
-        BusyError, or TransportError once the agent stops; `then` is not called."""
+        """Like `ask` for a write, but call `then` with the reply or error. Raises: BusyError, or
+        TransportError once the agent stops, in which case `then` is not called."""
         size = len(body.command)
         if self._open.needs_lookup(token, size):
             self._start_task(_report(self.write(body, token, budget_s), then))
@@ -175,14 +174,14 @@ class Requests:
             self._post(self._open.acquire(token, size), body, token, budget_s, then)
 
     async def write(self, body: Write, token: str, budget_s: float) -> ReplyBody:
-        """Do the same as `ask` for a write. If the caller is cancelled, the write goes on."""
+        """Like `ask` for a write. The write continues if the caller is cancelled."""
         held, budget_s = await self._admit(body, token, budget_s)
         answer: asyncio.Future[ReplyBody | CoorddError] = asyncio.get_running_loop().create_future()
         self._post(held, body, token, budget_s, lambda reply: None if answer.done() else answer.set_result(reply))
         return _unwrap(await answer)
 
     async def wait_there(self, body: Read, token: str, budget_s: float) -> ReplyBody:
-        """Send a read that waits at a server, and tells what has changed. Raises: as `ask`."""
+        """Forward a blocking read to a server, which reports what changed. Raises: as `ask`."""
         size = encoded_size(body)
         with contextlib.ExitStack() as stack:
             for quota in (self._waits, self._subscriptions.places):
@@ -222,18 +221,18 @@ class Requests:
         self._open.release(held)
 
     def _accept(self, token: str, reply: ReplyBody | CoorddError) -> None:
-        """Give the token its own share if the reply proves that it is valid."""
+        """Give the token its own quota if the reply proves that it is valid."""
         if type(reply) is ReadResult or (type(reply) is Written and type(reply.result) is not Failure):
             self._authorizers.accept(token)
 
     async def cached(self, query: Query, token: str, budget_s: float) -> Cached:
-        """Return what this token was last shown, even while no server can be reached. Raises: as
-        `ask`."""
+        """Return the latest cached result for this token, even if no server is reachable. Raises:
+        as `ask`."""
         try:
             async with asyncio.timeout(budget_s):
                 view, hit = await self._subscriptions.latest(query, token)
         except TimeoutError:
-            raise NoLeaderError("no server can be reached, and the agent has no earlier answer") from None
+            raise NoLeaderError("no server can be reached, and the agent has no cached result") from None
         age_s = self._subscriptions.silence_s
         value = view.value
         if self._own is not None and self._own.overlay is not None:
@@ -244,16 +243,16 @@ class Requests:
         return Cached(result, hit, age_s)
 
     async def ask_as_user(self, body: AnyBody, token: str, budget_s: float) -> ReplyBody:
-        """Do the same as `ask` for a program of the agent's own user, which could read the agent's
-        token. So without a token it may do everything at the agent, and the catalog decides what
+        """Like `ask`, for a process of the agent's own Unix user, which could read the agent's
+        token anyway. Without a token it has full access to the agent, and the catalog limits what
         the agent may register."""
         if not token and isinstance(body, LocalBody) and self._own is not None:
             return await self._own.answer(body, ALLOW_ALL, budget_s)
         return await self.ask(body, token, budget_s)
 
     async def _wait(self, body: Read, token: str, budget_s: float) -> ReadResult:
-        """Wait for a change, then read anew: the subscription's result may be older than something
-        that was acknowledged before the caller asked."""
+        """Run a blocking query: wait for a change, then read again. The subscription's result may
+        predate a write that was acknowledged before the request."""
         size = encoded_size(body)
         await self._waits.authenticate(token, size)
         held = self._waits.acquire(token, size)
@@ -268,13 +267,13 @@ class Requests:
                     async with asyncio.timeout_at(until):
                         view = await self._subscriptions.wait_past(body.query, token, past, known)
                 read = self._reads.join(body, token, deadline - loop.time(), woken=True)
-                found = _unwrap(await read.future())
-                if found.index > body.index or loop.time() >= until:
-                    return found
+                result = _unwrap(await read.future())
+                if result.index > body.index or loop.time() >= until:
+                    return result
                 if view is not None and view.index < known:
-                    if found.index < body.index and await self._is_of_another_cluster(body.index, until):
-                        return found
-                    known = 0  # the view came from a server that is a little behind
+                    if result.index < body.index and await self._is_of_another_cluster(body.index, until):
+                        return result
+                    known = 0  # the view came from a lagging server
                 elif view is not None and not view.changed:
                     past = view.index  # something else has changed: wait for the next view
                 else:
@@ -286,12 +285,12 @@ class Requests:
                 read.then(lambda _: self._waits.release(held))
 
     async def _is_of_another_cluster(self, index: Index, until: float) -> bool:
-        """Return whether the servers have not reached this index. Then it is from a cluster that
-        was lost, and the caller might wait very long for a change."""
+        """Return whether the servers have not reached this index. It then comes from a lost
+        cluster, and the caller could wait a very long time for a change."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout_at(until):
                 for _ in range(_LOOKS):
-                    if self._looking is None or self._looking.done():  # otherwise that look is shared
+                    if self._looking is None or self._looking.done():  # otherwise share the poll in progress
                         self._looking = self._start_task(self._look())
                     await asyncio.wait((self._looking,))
                     if self._reached is None or self._reached >= index:

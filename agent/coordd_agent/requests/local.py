@@ -1,7 +1,7 @@
-"""The Unix socket for programs on this host: a ZeroMQ ROUTER that only the agent's user can open.
+"""The Unix socket for local clients: a ZeroMQ ROUTER that only the agent's user can open.
 
-Its file descriptor is edge-triggered: it only signals that something has changed. So after each
-wake-up, and after each send, messages are read until there are none left.
+Its file descriptor is edge-triggered, so the socket must be drained after each wake-up and each
+send.
 """
 
 import asyncio
@@ -41,7 +41,8 @@ class LocalSocket:
         self._relay = relay
         self._start_task = start_task
         self._waiting: dict[tuple[bytes, int], asyncio.Task[None]] = {}
-        """Requests that may take long, by connection and id. They end when the program does."""
+        """Long-running requests by connection and id. They are cancelled when the client
+        disconnects."""
         self._soon = False
         self._closed = False
 
@@ -56,8 +57,7 @@ class LocalSocket:
                     if not self._socket.reaches(connection):
                         self._relay.gone(connection)
                         self._cancel(connection)
-                # If a wake-up gets lost all the same, a program waits some seconds, and not for
-                # ever.
+                # If a wake-up is ever lost, clients wait a few seconds instead of forever.
                 self._turn()
         finally:
             self._closed = True
@@ -95,7 +95,7 @@ class LocalSocket:
             asyncio.get_running_loop().call_soon(self._turn)
 
     def _send(self, connection: bytes, request_id: int, body: ReplyBody) -> bool:
-        """Returns False if the reply was dropped, because the program is gone or reads too slowly."""
+        """Send a reply. Return False if it was dropped because the client is gone or too slow."""
         if self._closed:
             return False
         sent = self._socket.send(connection, encode_reply(Reply(request_id, body)))
@@ -125,7 +125,7 @@ class LocalSocket:
                     task.add_done_callback(lambda _: self._waiting.pop(key, None))
 
     def _cancel(self, connection: bytes, request: int | None = None) -> None:
-        """End one waiting request of a program, or all of them."""
+        """Cancel one of a client's waiting requests, or all of them."""
         for (program, number), task in list(self._waiting.items()):
             if program == connection and request in (None, number):
                 task.cancel()

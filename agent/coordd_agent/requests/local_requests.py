@@ -1,4 +1,4 @@
-"""Answers requests about the agent itself: services and checks of this host, and reports for them."""
+"""Handles requests about the agent itself: this host's services and checks, and TTL updates."""
 
 import asyncio
 import time
@@ -49,9 +49,11 @@ from coordd_agent.services.runner import CheckRunner
 _CATALOG_PATIENCE_S = 2.0
 _RELOAD_WAIT_S = 5.0
 _TTL_SHARE = 0.25
-"""How much of its TTL a report may wait for the catalog. The service can't send the next one meanwhile."""
+"""Fraction of its TTL that an update may wait for the catalog. The service can't send the next
+update meanwhile."""
 _PUSH_SHARE = 0.8
-"""How much of the caller's time a push to the catalog may take. The rest is for sending the answer."""
+"""Fraction of the caller's time budget that syncing to the catalog may take. The rest is for the
+response."""
 
 
 @dataclass
@@ -69,19 +71,19 @@ class LocalRequests:
         return self.registry.registered
 
     def standing(self, spec: CheckSpec) -> CheckSpec:
-        """Return the check with the status of the registered one, if that has no result yet. For
-        Consul, `status` only applies to a new check, and a result stays."""
+        """Return the check with the status of the registered one, if that has no result yet. In
+        Consul, `status` only applies to a new check, and results are kept."""
         known = self.registry.checks.get(spec.id)
         return spec if known is None or known.known else msgspec.structs.replace(spec, status=known.status)
 
     async def change(self, change: Change) -> None:
-        """Change what is registered. On return the change is on disk and in effect. Raises:
-        RequestError; nothing has changed then."""
+        """Change the registrations. On return the change is durable and in effect. Raises:
+        RequestError, in which case nothing has changed."""
         await self.registrar.change(change)
         await self.syncer.push(_CATALOG_PATIENCE_S)
 
     async def await_report(self, wait_s: float) -> Pushed:
-        """Wait until the catalog has the report of a TTL check, unless the syncer is stalled."""
+        """Wait until a TTL update has reached the catalog, unless anti-entropy is stalled."""
         return await self.syncer.push(0.0 if self.syncer.is_stalled else wait_s)
 
     async def reload(self, timeout_s: float = _RELOAD_WAIT_S) -> Pushed:
@@ -95,25 +97,25 @@ class LocalRequests:
         return pushed
 
     async def answer(self, body: LocalBody, authorizer: Authorizer, budget_s: float) -> ReplyBody:
-        """Answer a request, as far as the caller's token allows it. Raises: RequestError."""
+        """Authorize and handle a request. Raises: RequestError."""
 
-        def judge(known: Registrations) -> None:
+        def authorize(known: Registrations) -> None:
             require(authorizer, known, self.syncer.node.name, body)
 
-        judge(self.registered)
-        return visible(authorizer, await self._answer(body, judge, budget_s))
+        authorize(self.registered)
+        return visible(authorizer, await self._answer(body, authorize, budget_s))
 
     async def _answer(self, body: LocalBody, judge: Judge, budget_s: float) -> ReplyBody:
         change: Change
-        concerned = ""
+        target_id = ""
         match body:
             case ListLocalServices(with_owners=True):
                 return ReadResult(1, self._registered())
             case ListLocalServices():
                 return ReadResult(1, Catalog((local_entry(self.syncer.node, self.registry),)))
             case ListLocalChecks(service_id=service_id):
-                found = tuple(one for one in self.checks() if service_id in ("", one.check.service_id))
-                return ReadResult(1, Checks(found))
+                matching = tuple(info for info in self.checks() if service_id in ("", info.check.service_id))
+                return ReadResult(1, Checks(matching))
             case TraceQuestion(message=message):
                 return await self.resolver.trace(message)
             case ReadLog():
@@ -125,25 +127,25 @@ class LocalRequests:
                 await self.control.leave()
                 return Ok()
             case RegisterService(service=service, checks=checks, later=later):
-                concerned, change = service.id, partial(register, definition=service, specs=checks, later=later)
-            case DeregisterService(service_id=concerned):
-                change = partial(deregister, service_id=concerned)
+                target_id, change = service.id, partial(register, definition=service, specs=checks, later=later)
+            case DeregisterService(service_id=target_id):
+                change = partial(deregister, service_id=target_id)
             case UpdateTtlCheck(check_id=check_id, status=status, output=output):
                 wait_s = max(self.report(check_id, status, output), STALL_S)  # the reply has the catalog's index
                 pushed = await self.await_report(min(wait_s, budget_s * _PUSH_SHARE))
                 return Ok(pushed.index, pushed.problem)
-            case SetMaintenance(service_id=concerned, reason=reason):
-                change = partial(set_maintenance, service_id=concerned, reason=reason)
+            case SetMaintenance(service_id=target_id, reason=reason):
+                change = partial(set_maintenance, service_id=target_id, reason=reason)
         await self.registrar.change(judged(judge, change))
-        pushed = await self.syncer.push(budget_s * _PUSH_SHARE, concerned)
+        pushed = await self.syncer.push(budget_s * _PUSH_SHARE, target_id)
         return Ok(pushed.index, pushed.problem)
 
     def require_for_http(self, checks: Iterable[CheckSpec]) -> None:
-        """Raises: DeniedError if one of these checks must not be registered over HTTP."""
-        told = {name for check in checks for name in ABOUT_HOST if getattr(check, name)}
-        if told and not self.runner.about_host_over_http:
+        """Raise DeniedError if any of these checks may not be registered over HTTP."""
+        revealing = {name for check in checks for name in ABOUT_HOST if getattr(check, name)}
+        if revealing and not self.runner.about_host_over_http:
             raise DeniedError(
-                f"a check with {min(told)} tells what is on this host: register it from a file or over the agent's socket, or set "
+                f"a check with {min(revealing)} reveals details of this host: register it from a file or over the agent's socket, or set "
                 "checks.about_host_over_http in the agent's configuration"
             )
 
@@ -158,9 +160,9 @@ class LocalRequests:
         return min(STALL_S if before.status == status else _CATALOG_PATIENCE_S, before.spec.ttl_ms / 1000 * _TTL_SHARE)
 
     async def _read_log(self, wanted: ReadLog) -> Ok:
-        """Raises: InvalidError."""
+        """Wait for new log lines and return them. Raises: InvalidError."""
         if (level := LEVELS.get(wanted.level)) is None:
-            raise InvalidError(f"there is no log level {wanted.level!r}: give one of {', '.join(LEVELS)}")
+            raise InvalidError(f"invalid log level {wanted.level!r}: expected one of {', '.join(LEVELS)}")
         try:
             async with asyncio.timeout(wanted.wait_ms / 1000):
                 last, lines = await self.control.log.read(wanted.after, level, wanted.as_json)
@@ -173,19 +175,23 @@ class LocalRequests:
         return Registered(
             tuple(
                 RegisteredService(
-                    one.definition, one.file, self.syncer.refusal_of(key), known.maintenance.get(key), one.later
+                    service.definition,
+                    service.file,
+                    self.syncer.refusal_of(key),
+                    known.maintenance.get(key),
+                    service.later,
                 )
-                for key, one in sorted(known.services.items())
+                for key, service in sorted(known.services.items())
             )
         )
 
     def checks(self) -> tuple[CheckInfo, ...]:
-        """Return all checks with their results, including those that stand for maintenance."""
+        """Return all checks with their results, including maintenance checks."""
         return local_checks(self.syncer.node.name, self.registry)
 
 
 def _shown(output: str) -> str:
-    """Return the output of a check. One that is too long is cut, and says so in Consul's words."""
+    """Truncate overlong check output, with Consul's notice."""
     cut = shorten(output)
     if cut == output:
         return output

@@ -1,6 +1,5 @@
-"""Converts Consul's definitions of checks to `CheckSpec`, by the table of a check's settings
-(`coordd.services.check_kinds`). Invalid ones raise `InvalidError` with Consul's messages, which
-programs know."""
+"""Converts Consul check definitions to `CheckSpec`, driven by `coordd.services.check_kinds`.
+Invalid definitions raise `InvalidError` with Consul's messages, which clients may match on."""
 
 import re
 from collections.abc import Iterable, Iterator
@@ -21,12 +20,12 @@ from coordd_agent.services.consul_json import Duration, JsonError, decode
 STATUSES: tuple[CheckStatus, ...] = get_args(CheckStatus)
 MS = 10**6
 _MIN_MS = {"interval_ms": 1_000, "ttl_ms": 100}
-"""Consul runs no check more often than once a second, whatever is requested."""
+"""Consul never runs a check more than once a second, whatever interval is requested."""
 _SCRIPT_TIMEOUT_MS = 30_000
 _WORD = re.compile(r"(?<=[a-z])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])")
 
 
-# --- what is given ------------------------------------------------------------------------------------------------------
+# --- request types ----------------------------------------------------------------------------------------------------
 
 
 def _snake_case(name: str) -> str:
@@ -34,11 +33,11 @@ def _snake_case(name: str) -> str:
 
 
 _SAME = {
-    _snake_case(one.consul): one
-    for one in SETTINGS.values()
-    if one.consul and one.name not in ("id", "headers", "script")
+    _snake_case(field.consul): field
+    for field in SETTINGS.values()
+    if field.consul and field.name not in ("id", "headers", "script")
 }
-"""Settings that have the same form in Consul and here, by their names here."""
+"""Settings that have the same form in Consul and coordd, by Consul's name in snake case."""
 
 if TYPE_CHECKING:
 
@@ -50,7 +49,7 @@ if TYPE_CHECKING:
 
         def __getattr__(self, name: str) -> Any: ...
 else:
-    _KINDS = {name: Duration if one.setting.unit == "ms" else one.kind for name, one in _SAME.items()}
+    _KINDS = {name: Duration if field.setting.unit == "ms" else field.kind for name, field in _SAME.items()}
     _Settings = msgspec.defstruct(
         "Settings",
         [(name, kind, msgspec.field(name=_SAME[name].consul, default=kind())) for name, kind in _KINDS.items()],
@@ -64,7 +63,7 @@ class Check(_Settings, msgspec.Struct, frozen=True, rename="pascal"):
     tcp_use_tls: bool = msgspec.field(default=False, name="TCPUseTLS")
     grpc_use_tls: bool = msgspec.field(default=False, name="GRPCUseTLS")
     h2ping_use_tls: bool | None = msgspec.field(default=None, name="H2PingUseTLS")
-    """None means yes."""
+    """None counts as true."""
     args: list[str] = []
     script_args: list[str] = []
     docker_container_id: str = msgspec.field(default="", name="DockerContainerID")
@@ -75,11 +74,11 @@ class Check(_Settings, msgspec.Struct, frozen=True, rename="pascal"):
 class ServiceCheck(Check, frozen=True, rename="pascal"):
     check_id: str = msgspec.field(default="", name="CheckID")
     service_id: str = msgspec.field(default="", name="ServiceID")
-    """Ignored: the check belongs to the service around it."""
+    """Ignored: the check belongs to the enclosing service."""
 
 
 class ConsulCheck(Check, frozen=True, rename="pascal"):
-    """A check that is registered by itself."""
+    """A standalone check registration."""
 
     id: str = msgspec.field(default="", name="ID")
     service_id: str = msgspec.field(default="", name="ServiceID")
@@ -92,27 +91,27 @@ class ConsulCheck(Check, frozen=True, rename="pascal"):
 
 
 def to_check(given: ConsulCheck) -> CheckSpec:
-    """Convert a check that is registered by itself. Raises: InvalidError."""
+    """Convert a standalone check. Raises: InvalidError."""
     if not given.name:
         raise InvalidError("Missing check name")
     if given.status and given.status not in STATUSES:
         raise InvalidError("Bad check status")
-    if fault := _type_fault(given):
-        raise InvalidError(f"Invalid check: {fault}")
+    if error := _type_fault(given):
+        raise InvalidError(f"Invalid check: {error}")
     return _spec(given, given.id or given.name)
 
 
 def numbered(service_id: str, checks: Iterable[ServiceCheck]) -> Iterator[CheckSpec]:
-    """Yield the checks of a service. Among several, those without an id get numbers. Raises:
+    """Convert a service's checks. If there are several, default ids are numbered. Raises:
     InvalidError."""
     checks = list(checks)
-    for one in checks:
-        if fault := _type_fault(one):
-            raise InvalidError(f"Invalid check: {fault}")
-    for number, one in enumerate(checks, start=1):
-        if one.status and one.status not in STATUSES:
+    for check in checks:
+        if error := _type_fault(check):
+            raise InvalidError(f"Invalid check: {error}")
+    for number, check in enumerate(checks, start=1):
+        if check.status and check.status not in STATUSES:
             raise InvalidError("Status for checks must 'passing', 'warning', 'critical'")
-        yield _spec(one, one.check_id or f"service:{service_id}" + (f":{number}" if len(checks) > 1 else ""))
+        yield _spec(check, check.check_id or f"service:{service_id}" + (f":{number}" if len(checks) > 1 else ""))
 
 
 def _type_fault(given: Check) -> str | None:
@@ -136,10 +135,10 @@ def _type_fault(given: Check) -> str | None:
 
 
 def _spec(given: Check, check_id: str) -> CheckSpec:
-    """Convert a check. If it has settings of several kinds, the first kind counts, as in Consul."""
+    """Convert a check. If it has settings of several kinds, the first kind wins, as in Consul."""
     settings = _settings(given)
     kind, *others = kinds_of(settings.get)
-    settings |= {one.field: one.target.setting.default for one in others}
+    settings |= {other.field: other.target.setting.default for other in others}
     settings["tls"] = getattr(given, f"{kind.name}_use_tls", False) is not False
     if kind.name == "script" and given.timeout <= 0:
         settings["timeout_ms"] = _SCRIPT_TIMEOUT_MS
@@ -152,7 +151,7 @@ def _settings(given: Check) -> dict[str, Any]:
     command = given.args or given.script_args
     inside = (*IN_CONTAINER, given.docker_container_id) if given.docker_container_id and command else ()
     return {
-        **{one.name: _value(one, getattr(given, name)) for name, one in _SAME.items()},
+        **{field.name: _value(field, getattr(given, name)) for name, field in _SAME.items()},
         "script": (*inside, *command),
         "headers": _headers(given.header),
         "follow_redirects": not given.disable_redirects,
@@ -160,7 +159,7 @@ def _settings(given: Check) -> dict[str, Any]:
 
 
 def _value(field: Field, given: Any) -> Any:
-    """Return the value within the limits of its setting, or the default if it is missing or below 1."""
+    """Clamp a value to its setting's range. A missing or non-positive value becomes the default."""
     setting = field.setting
     if not isinstance(given, int) or isinstance(given, bool):
         return given or setting.default
@@ -171,7 +170,8 @@ def _value(field: Field, given: Any) -> Any:
 
 
 def _headers(given: dict[str, list[str]]) -> dict[str, str]:
-    """Add Consul's name as the user agent, by which some servers recognize health checks."""
+    """Flatten the headers and add Consul's User-Agent, which some servers use to recognize health
+    checks."""
     headers = {name: ", ".join(values) for name, values in given.items()}
     own_name = any(name.lower() == "user-agent" for name in headers)
     return headers if own_name else {"User-Agent": "Consul Health Check", **headers}
@@ -181,17 +181,18 @@ def _headers(given: dict[str, list[str]]) -> dict[str, str]:
 
 
 class Definition(Check, frozen=True):
-    """The definition of a check that no agent runs. The catalog keeps it for clients that ask."""
+    """The definition of a check that no agent runs. The catalog only stores it for clients to
+    read."""
 
     takes_unknown_fields: ClassVar[bool] = True
     session_name: str = ""
-    """For a check of type `session`: it passes while a session with this name lives on its node."""
+    """For a `session` check, which passes while its node has a session with this name."""
 
 
 _NOT_SHOWN = frozenset({"Args", "Name", "Notes", "Status"}) | {
-    one.consul for name, one in SETTINGS.items() if "_before_" in name
+    field.consul for name, field in SETTINGS.items() if "_before_" in name
 }
-"""Fields that a definition only has at an agent. The catalog's definition leaves them out."""
+"""Fields that only an agent's definitions have. The catalog omits them."""
 
 
 _AT_INTERVALS = ("grpc", "http", "tcp", "udp", "h2ping", "os_service")
@@ -208,7 +209,7 @@ def kind_name(given: Definition) -> str:
 
 
 def _stored(kind: Any) -> Any:
-    """Return the type of a field in a stored definition. Durations are stored as Consul shows them."""
+    """Return a field's type in a stored definition. Durations are stored in Consul's format."""
     return str | int if kind == Duration else kind
 
 
@@ -216,8 +217,8 @@ _stored_definition = msgspec.json.Decoder(
     msgspec.defstruct(
         "StoredDefinition",
         [
-            (one.name, _stored(one.type), msgspec.field(name=one.encode_name, default=None))
-            for one in msgspec.structs.fields(Definition)
+            (field.name, _stored(field.type), msgspec.field(name=field.encode_name, default=None))
+            for field in msgspec.structs.fields(Definition)
         ],
         forbid_unknown_fields=True,
     )
@@ -225,10 +226,10 @@ _stored_definition = msgspec.json.Decoder(
 
 
 def shown_definition(text: str) -> msgspec.Raw | dict[str, Any]:
-    """Return a check's definition from the catalog, for an answer in JSON.
+    """Return a stored check definition for a JSON response.
 
-    Clients can't read a list in which a field has another type than usual. So if another program
-    has written the text, only the known fields are returned.
+    One field of an unexpected type would keep clients from decoding a whole list. So if another
+    program wrote the definition, only the known fields are returned.
     """
     try:
         _stored_definition.decode(text)
@@ -247,12 +248,12 @@ def _known_fields(text: str) -> msgspec.Raw | dict[str, Any]:
 
 
 def definition_text(given: Definition) -> str:
-    """Return the definition as JSON text, without empty fields. If all are empty, the text is ""."""
-    values = {one.encode_name: getattr(given, one.name) for one in msgspec.structs.fields(Definition)}
-    spans = {one.consul for one in SETTINGS.values() if one.setting.unit == "ms"}
-    said = {
-        name: format_duration(value) if name in spans else value
+    """Encode a definition as JSON without its empty fields, or return "" if all are empty."""
+    values = {field.encode_name: getattr(given, field.name) for field in msgspec.structs.fields(Definition)}
+    duration_fields = {one.consul for one in SETTINGS.values() if one.setting.unit == "ms"}
+    present = {
+        name: format_duration(value) if name in duration_fields else value
         for name, value in values.items()
         if value and name not in _NOT_SHOWN
     }
-    return msgspec.json.encode(said).decode() if said else ""
+    return msgspec.json.encode(present).decode() if present else ""

@@ -1,7 +1,7 @@
-"""Converts Consul's definitions of services, from `services.d/` and from the HTTP API.
+"""Converts Consul service definitions from `services.d/` and the HTTP API.
 
-Raises `JsonError` for what can't be read, and `InvalidError` for what can't be registered, with
-Consul's messages, which programs know.
+Raises `JsonError` for malformed input and `InvalidError` for invalid definitions, with Consul's
+messages, which clients may match on.
 """
 
 import logging
@@ -68,7 +68,7 @@ IN_REQUESTS: Mapping[str, str] = {
         "tls_skip_verify",
     )
 }
-"""Those that the HTTP API accepts too."""
+"""The subset of those spellings that the HTTP API accepts too."""
 
 
 # --- services ---------------------------------------------------------------------------------------------------------
@@ -82,33 +82,33 @@ def to_service(given: ConsulService) -> ServiceWithChecks:
         raise InvalidError("Missing service name")
     if is_unspecified(service.address):
         raise InvalidError("Invalid service address")
-    if fault := weights_fault(service):
-        raise InvalidError(f"Invalid Weights: {fault}")
-    if fault := meta_fault(service.meta):
-        raise InvalidError(f"Invalid Service Meta: {fault}")
+    if error := weights_fault(service):
+        raise InvalidError(f"Invalid Weights: {error}")
+    if error := meta_fault(service.meta):
+        raise InvalidError(f"Invalid Service Meta: {error}")
     if given.kind in MESH_KINDS:
-        raise InvalidError(f"There is no service mesh here, so nothing can be registered with Kind {given.kind}")
+        raise InvalidError(f"Kind {given.kind} can't be registered: coordd has no service mesh")
     if given.connect:
         log.warning("service %s is registered without its part in a service mesh (Connect): there is none", service.id)
-    alone = given.check
-    checks = [alone] if alone and msgspec.structs.replace(alone, service_id="") != ServiceCheck() else []
+    single = given.check
+    checks = [single] if single and msgspec.structs.replace(single, service_id="") != ServiceCheck() else []
     checks += given.checks
-    specs = {spec.id: spec for spec in numbered(service.id, checks)}  # the last one of an id counts
+    specs = {spec.id: spec for spec in numbered(service.id, checks)}  # for duplicate ids, the last check wins
     definition = msgspec.structs.replace(service, tagged_addresses=_with_own_address(service))
     return ServiceWithChecks(definition, tuple(specs.values()), given.token, described.later)
 
 
 def with_default_port(service: ServiceDefinition, ports: list[NamedPort]) -> ServiceDefinition:
-    """Return the service with the default of its named ports, or the first, unless it has a port."""
+    """If the service has no port, give it its default named port, or else the first one."""
     if not ports:
         return service
-    port = service.port or next((one for one in ports if one.default), ports[0]).port
+    port = service.port or next((named for named in ports if named.default), ports[0]).port
     log.warning("service %s is registered with port %d alone: named ports (Ports) are not stored", service.name, port)
     return msgspec.structs.replace(service, port=port)
 
 
 def with_possible_ports(service: ServiceDefinition) -> ServiceDefinition:
-    """Return the service with 0 for invalid ports. Some clients send -1 for "no port"."""
+    """Replace invalid ports with 0. Some clients send -1 for "no port"."""
     if not 0 <= service.port <= MAX_PORT:
         log.warning("service %s is registered without a port: %d is none", service.name, service.port)
     tagged = {name: (address, _possible(port)) for name, (address, port) in service.tagged_addresses.items()}
@@ -135,19 +135,19 @@ def meta_fault(meta: Mapping[str, str], *, reserved: bool = False) -> str | None
     if len(meta) > _META_KEYS:
         return f"Node metadata cannot contain more than {_META_KEYS} key/value pairs"
     for key, value in meta.items():
-        fault = None
+        error = None
         if not key:
-            fault = "Key cannot be blank"
+            error = "Key cannot be blank"
         elif not _META_KEY.fullmatch(key):
-            fault = "Key contains invalid characters"
+            error = "Key contains invalid characters"
         elif len(key) > _META_KEY_LENGTH:
-            fault = f"Key is too long (limit: {_META_KEY_LENGTH} characters)"
+            error = f"Key is too long (limit: {_META_KEY_LENGTH} characters)"
         elif key.startswith("consul-") and not reserved:
-            fault = "Key prefix 'consul-' is reserved for internal use"
+            error = "Key prefix 'consul-' is reserved for internal use"
         elif len(value) > _META_VALUE_LENGTH:
-            fault = f"Value is too long (limit: {_META_VALUE_LENGTH} characters)"
-        if fault is not None:
-            return f"Couldn't load metadata pair ('{key}', '{value}'): {fault}"
+            error = f"Value is too long (limit: {_META_VALUE_LENGTH} characters)"
+        if error is not None:
+            return f"Couldn't load metadata pair ('{key}', '{value}'): {error}"
     return None
 
 

@@ -1,5 +1,5 @@
-"""Converts services, nodes and checks from and to Consul's JSON documents, by the tables in
-`coordd.services`. The classes `Given…` are the types of documents in requests and definitions."""
+"""Converts services, nodes and checks to and from Consul's JSON, driven by the schemas in
+`coordd.services`. The `…Input` classes are the types of requests and definitions."""
 
 from collections.abc import Callable, Mapping, Sequence
 from operator import attrgetter
@@ -38,7 +38,7 @@ _KINDS: Mapping[Any, _Kind] = {
     dict[str, tuple[str, int]]: _Kind(
         dict[str, TaggedAddress],
         Mapping[str, ServiceAddress],
-        lambda given: {name: (one.address, one.port) for name, one in given.items()},
+        lambda given: {name: (tagged.address, tagged.port) for name, tagged in given.items()},
         lambda value: {name: {"Address": address, "Port": port} for name, (address, port) in value.items()},
     ),
 }
@@ -49,32 +49,33 @@ def _kind(field: Field) -> _Kind:
 
 
 def _by_object(table: Table) -> dict[str, dict[str, Field]]:
-    """Return the fields by their names in Consul's documents, grouped by the inner object that
-    contains them. "" is the document itself."""
-    found: dict[str, dict[str, Field]] = {}
-    for one in filter(attrgetter("consul"), table):
-        outer, _, name = one.consul.rpartition(".")
-        found.setdefault(outer, {})[name] = one
-    return found
+    """Return the fields by Consul name, grouped by the nested object that contains them ("" for the
+    top level)."""
+    objects: dict[str, dict[str, Field]] = {}
+    for field in filter(attrgetter("consul"), table):
+        outer, _, name = field.consul.rpartition(".")
+        objects.setdefault(outer, {})[name] = field
+    return objects
 
 
-# --- what is given ------------------------------------------------------------------------------------------------------
+# --- decoding ---------------------------------------------------------------------------------------------------------
 
 
 def _given(table: Table, renamed: Mapping[str, str] = {}) -> Any:
-    """Return a struct type with all fields of the table, some of which are `renamed` there."""
-    found = _by_object(table)
+    """Build a struct type with the table's fields, applying `renamed` to their JSON names."""
+    by_object = _by_object(table)
     objects = [
         (outer.lower(), _struct(outer, fields) | None, msgspec.field(name=outer, default=None))
-        for outer, fields in found.items()
+        for outer, fields in by_object.items()
         if outer
     ]
-    return _struct("Fields", {renamed.get(name, name): one for name, one in found[""].items()}, objects)
+    return _struct("Fields", {renamed.get(name, name): field for name, field in by_object[""].items()}, objects)
 
 
 def _struct(title: str, fields: Mapping[str, Field], more: Sequence[Any] = ()) -> Any:
-    """Return a struct type. As in Go, missing fields are empty, whatever their default here is."""
-    kinds = {name: _kind(one).given for name, one in fields.items()}
+    """Build a struct type. As in Go, missing fields get their zero value instead of coordd's
+    default."""
+    kinds = {name: _kind(field).given for name, field in fields.items()}
     own = [
         (one.name, kinds[name], msgspec.field(name=name, default_factory=kinds[name])) for name, one in fields.items()
     ]
@@ -118,10 +119,9 @@ def read(given: GivenToAgent) -> Described:
 
 
 def read_node(given: GivenNode) -> dict[str, Any]:
-    """Return the fields of `Register` that describe the node itself, whose id does not depend on
-    case."""
+    """Return the node's fields for a `Register` command. Node ids are case-insensitive."""
     values = _values(given, NODE)
-    later = {one.name: value for one in NODE if one.is_later and (value := values.pop(one.name, None))}
+    later = {field.name: value for field in NODE if field.is_later and (value := values.pop(field.name, None))}
     return {
         **values,
         "node_id": given.node_id.lower(),
@@ -132,13 +132,15 @@ def read_node(given: GivenNode) -> dict[str, Any]:
 def _values(given: Any, table: Table) -> dict[str, Any]:
     values: dict[str, Any] = {}
     for outer, fields in _by_object(table).items():
-        place = getattr(given, outer.lower()) if outer else given
-        for one in fields.values():
-            values[one.name] = one.setting.default if place is None else _kind(one).read(getattr(place, one.name))
+        container = getattr(given, outer.lower()) if outer else given
+        for field in fields.values():
+            values[field.name] = (
+                field.setting.default if container is None else _kind(field).read(getattr(container, field.name))
+            )
     return values
 
 
-# --- what is shown ------------------------------------------------------------------------------------------------------
+# --- encoding ---------------------------------------------------------------------------------------------------------
 
 
 def _table(where: Document) -> Table:
@@ -146,27 +148,27 @@ def _table(where: Document) -> Table:
 
 
 def _name(consul: str, where: Document) -> str:
-    """Return the name of a field in this kind of document. `Name` is called `Service` in one about
-    a service, and all names begin with `Service` in one about a service and its node."""
+    """Return a field's name in this kind of document. A service's `Name` becomes `Service`, and a
+    flat document prefixes every name with `Service`."""
     if where == "flat":
         return "Service" + consul
     return "Service" if consul == "Name" and where != "check" else consul
 
 
 def document_fields(where: Document) -> Any:
-    shown: dict[str, Any] = {}
-    typed_dict: Any = TypedDict  # made of data, which mypy does not take
+    types: dict[str, Any] = {}
+    typed_dict: Any = TypedDict  # called with runtime data, which mypy does not support
     for outer, fields in _by_object(_table(where)).items():
-        kinds = {name: _kind(one).shown for name, one in fields.items()}
+        kinds = {name: _kind(field).shown for name, field in fields.items()}
         if outer:
-            are_later = all(one.is_later for one in fields.values())
-            kind = typed_dict(outer, kinds, total=not are_later)
-            shown[_name(outer, where)] = NotRequired[kind] if are_later else kind
+            all_extensions = all(field.is_later for field in fields.values())
+            kind = typed_dict(outer, kinds, total=not all_extensions)
+            types[_name(outer, where)] = NotRequired[kind] if all_extensions else kind
             continue
-        for name, one in fields.items():
-            kind = kinds[name] | None if where in one.null else kinds[name]
-            shown[_name(name, where)] = NotRequired[kind] if where in one.left_out or one.is_later else kind
-    return typed_dict("Fields", shown)
+        for name, field in fields.items():
+            kind = kinds[name] | None if where in field.null else kinds[name]
+            types[_name(name, where)] = NotRequired[kind] if where in field.left_out or field.is_later else kind
+    return typed_dict("Fields", types)
 
 
 class _Place(NamedTuple):
@@ -175,38 +177,37 @@ class _Place(NamedTuple):
     inner: str
     """The name inside the object `name`, if the field is in one."""
     is_left_out: bool
-    """Whether the field is left out when it is empty."""
     is_null: bool
-    """Whether an empty field is shown as null, if it is not left out."""
+    """Whether an empty field that is not omitted is encoded as null."""
     show: Callable[[Any], Any] | None
     kind: Any
 
 
 class _Form(NamedTuple):
-    """The layout of a kind of document, computed once: lists can have thousands of services."""
+    """The precomputed layout of a kind of document. A response can list thousands of services."""
 
     names: tuple[str, ...]
     values: Callable[[Any], tuple[Any, ...]]
-    """Returns the values of the fields that are always shown unchanged."""
+    """Returns the values of the fields that need no conversion."""
     others: tuple[_Place, ...]
     later: tuple[_Place, ...]
 
 
 def _form(where: Document) -> _Form:
-    as_it_is: dict[str, str] = {}
+    plain: dict[str, str] = {}
     others: list[_Place] = []
     later: list[_Place] = []
-    for one in filter(attrgetter("consul"), _table(where)):
-        name, _, inner = _name(one.consul, where).partition(".")
-        is_left_out = where in one.left_out or one.is_later
-        place = _Place(one.name, name, inner, is_left_out, where in one.null, _kind(one).show, one.kind)
-        if one.is_later:
+    for field in filter(attrgetter("consul"), _table(where)):
+        name, _, inner = _name(field.consul, where).partition(".")
+        is_left_out = where in field.left_out or field.is_later
+        place = _Place(field.name, name, inner, is_left_out, where in field.null, _kind(field).show, field.kind)
+        if field.is_later:
             later.append(place)
         elif inner or is_left_out or place.is_null or place.show:
             others.append(place)
         else:
-            as_it_is[name] = one.name
-    return _Form(tuple(as_it_is), attrgetter(*as_it_is.values()), tuple(others), tuple(later))
+            plain[name] = field.name
+    return _Form(tuple(plain), attrgetter(*plain.values()), tuple(others), tuple(later))
 
 
 _FORMS: Mapping[Document, _Form] = {where: _form(where) for where in get_args(Document)}
@@ -216,15 +217,15 @@ def document(
     thing: ServiceDefinition | NodeInfo | CheckDefinition, where: Document, later: Mapping[str, FieldValue] = {}
 ) -> dict[str, Any]:
     form = _FORMS[where]
-    shown: dict[str, Any] = dict(zip(form.names, form.values(thing), strict=True))
+    result: dict[str, Any] = dict(zip(form.names, form.values(thing), strict=True))
     for place in form.others:
-        _show(place, getattr(thing, place.field), shown)
+        _show(place, getattr(thing, place.field), result)
     if later:
         for place in form.later:
             value = later.get(place.field)
-            if type_fault(place.kind, value) is None:  # an archive may have brought anything
-                _show(place, value, shown)
-    return shown
+            if type_fault(place.kind, value) is None:  # a restored backup may contain any value
+                _show(place, value, result)
+    return result
 
 
 def _show(place: _Place, value: Any, shown: dict[str, Any]) -> None:

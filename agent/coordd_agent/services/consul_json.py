@@ -1,21 +1,21 @@
-"""Reads JSON as Consul does, into msgspec structs. The HTTP API and service files use it.
+"""Decodes JSON into msgspec structs with Consul's rules, for the HTTP API and service files.
 
 `decode(body, Shape)` and `convert(document, Shape)` take a `msgspec.Struct` whose fields have
-Consul's names (`rename="pascal"`, or `msgspec.field(name="ID")`). They follow Consul's rules:
+Consul's names (`rename="pascal"`, or `msgspec.field(name="ID")`). The rules are:
 
-- Names of fields don't depend on case. `aliases` adds other spellings, such as
-  `enable_tag_override`. An alias counts if the field's own name is missing or empty.
+- Field names are case-insensitive. `aliases` adds other spellings, such as `enable_tag_override`.
+  An alias applies if the field's own name is missing or empty.
 - An unknown field is an error if `strict` is set. It is ignored in a shape with
   `takes_unknown_fields = True` and in a `TypedDict`.
-- `null` means that the field is missing, except where a field may be None. In a list or map it
-  stands for "", 0, or an empty object.
-- Text after the document is ignored.
-- Invalid Unicode becomes U+FFFD, because nothing could store or send it. That concerns bytes, and
-  halves of surrogate pairs such as "\\ud800".
-- A `Duration` is text such as "1m30s" or "0.5s", or a number of nanoseconds. The result is an int
-  of nanoseconds. Anything else is 0, or an error for a `StrictDuration`.
+- `null` counts as a missing field, unless the field may be None. In a list or map it becomes "", 0
+  or an empty object.
+- Data after the document is ignored.
+- Invalid UTF-8 and lone surrogates such as "\\ud800" become U+FFFD, because they could not be
+  stored or sent.
+- A `Duration` is a string such as "1m30s" or "0.5s", or a number of nanoseconds, and decodes to an
+  int of nanoseconds. Anything else becomes 0, or is an error for a `StrictDuration`.
 
-Raises `JsonError`. Its text begins with the words that Consul's clients look for.
+Errors raise `JsonError`, whose message starts with the words that Consul clients match on.
 """
 
 import difflib
@@ -38,14 +38,14 @@ T = TypeVar("T")
 Duration = Annotated[int, "duration", msgspec.Meta(extra_json_schema={"format": "duration"})]
 """A number of nanoseconds."""
 StrictDuration = Annotated[Duration, "strict"]
-"""A duration that is refused if it is neither text nor a number."""
+"""A duration that must be a string or a number."""
 Unsigned = Annotated[int, "unsigned", msgspec.Meta(extra_json_schema={"minimum": 0})]
 
 MAX_VALUES = 16 * 1024
-"""Limit for one document: lists, objects and commas. A service with all that it may have needs some
+"""Limit on the lists, objects and commas in one document. The largest valid service needs about
 1,000."""
 _MARK = re.compile(rb'"(?:[^"\\]++|\\.?)*+"?|[,\[{]', re.DOTALL)
-"""Matches a string, even one without an end, or a character that stands before a value."""
+"""Matches a string, even an unterminated one, or a character that precedes a value."""
 _MAX_DEPTH = 64
 _DECODER = json.JSONDecoder()
 _INT64, _UINT64 = range(-(1 << 63), 1 << 63), range(1 << 64)
@@ -60,13 +60,13 @@ _SYNTAX = {
     "Invalid control character": "in string literal",
     "Invalid \\": "in string escape code",
 }
-"""Go's words, by the beginning of Python's message."""
+"""Go's wording, by the prefix of Python's message."""
 _STRINGS = re.compile(r'"(?:[^"\\]|\\.)*"', re.DOTALL)
 _FAULT = re.compile(r"Expected `(.*)`, got `\w+`(?: - at `\$(.+)`)?")
 _IN_WORDS = {
     "int": "a whole number",
     "float": "a number",
-    "str": "a text",
+    "str": "a string",
     "bool": "true or false",
     "array": "a list",
     "object": "an object",
@@ -79,19 +79,19 @@ class JsonError(ValueError):
     """The JSON text is invalid, or its content does not fit the type."""
 
     def __init__(self, text: str, in_file: str = "") -> None:
-        """`in_file` is the message for errors in a file, which begins with the key."""
+        """`in_file` is the variant of the message for service files, which starts with the key."""
         super().__init__(text)
         self.in_file = in_file or text
 
     def inside(self, step: str) -> "JsonError":
-        """Return the same error with the surrounding field or position in a list added."""
+        """Return this error with the enclosing field or list index prepended to its key."""
         if self.in_file == str(self):
             return self
         return JsonError(str(self), f"{step}{'' if self.in_file[0] in ' [' else '.'}{self.in_file}")
 
 
 def parse_duration(text: str) -> int:
-    """Return the nanoseconds of a text such as "1h2m" or "300ms". Raises: JsonError."""
+    """Parse a duration such as "1h2m" or "300ms" into nanoseconds. Raises: JsonError."""
     try:
         return durations.parse_duration(text)
     except ValueError as error:
@@ -99,14 +99,14 @@ def parse_duration(text: str) -> int:
 
 
 def parse_bool(text: str) -> bool:
-    """Return the value of a text such as "true" or "0", as Go reads it. Raises: JsonError."""
+    """Parse a boolean as Go's strconv.ParseBool does. Raises: JsonError."""
     if text not in _TRUE + _FALSE:
         raise JsonError(f'strconv.ParseBool: parsing "{text}": invalid syntax')
     return text in _TRUE
 
 
 def parse_int(text: str) -> int:
-    """Return the value of a decimal number, as Go reads it. Raises: JsonError."""
+    """Parse an integer as Go's strconv.Atoi does. Raises: JsonError."""
     if not _INT.fullmatch(text):
         raise JsonError(f'strconv.Atoi: parsing "{text}": invalid syntax')
     if len(text) > _MAX_DIGITS or int(text) not in _INT64:
@@ -115,8 +115,8 @@ def parse_int(text: str) -> int:
 
 
 def decode(body: bytes, shape: type[T], *, strict: bool = True, aliases: Mapping[str, str] = {}) -> T:
-    """Read a JSON text into a struct. With `strict`, an unknown field is an error. `aliases` maps
-    other spellings to the names of fields. Raises: JsonError."""
+    """Decode JSON into a struct. With `strict`, an unknown field is an error. `aliases` maps other
+    spellings to field names. Raises: JsonError."""
     if not body.strip():
         raise JsonError("EOF")
     if _has_too_many_values(body):
@@ -131,11 +131,11 @@ def decode(body: bytes, shape: type[T], *, strict: bool = True, aliases: Mapping
 
 
 def _has_too_many_values(body: bytes) -> bool:
-    """Return whether the document has too many values, without parsing it: half a megabyte of `{}`
-    would block all other requests for a second."""
+    """Check the value limit without parsing. Parsing half a megabyte of `{}` would block all other
+    requests for a second."""
     if sum(map(body.count, (b",", b"[", b"{"))) <= MAX_VALUES:
         return False
-    marks = (found for found in _MARK.finditer(body) if found[0][:1] != b'"')  # not counting those inside strings
+    marks = (mark for mark in _MARK.finditer(body) if mark[0][:1] != b'"')  # not counting those inside strings
     return next(islice(marks, MAX_VALUES, None), None) is not None
 
 
@@ -154,8 +154,8 @@ def convert(
     aliases: Mapping[str, str] = {},
     lists_of_one: bool = False,
 ) -> T:
-    """Do the same as `decode` for a document that was already parsed. With `lists_of_one`, a list
-    with one value stands for that value where no list is expected. Raises: JsonError."""
+    """Like `decode`, for a document that is already parsed. With `lists_of_one`, a single-element
+    list is unwrapped where no list is expected. Raises: JsonError."""
     rules = _Rules(strict, {alias.lower(): name for alias, name in aliases.items()}, lists_of_one)
     fitted = _fit(document, shape, rules, 0)
     try:
@@ -165,11 +165,11 @@ def convert(
 
 
 def _fit(value: Any, shape: Any, rules: _Rules, depth: int) -> Any:
-    """Return the value with the names and numbers that msgspec expects for this type."""
+    """Normalize a value's names and numbers to what msgspec expects for this type."""
     if depth > _MAX_DEPTH:
         raise JsonError("json: exceeded max depth")
-    if value is None and (nothing := _nothing(get_origin(shape) or shape)) is not None:
-        return nothing
+    if value is None and (zero := _nothing(get_origin(shape) or shape)) is not None:
+        return zero
     if isinstance(value, str):
         value = _unicode(value)
     origin = get_origin(shape)
@@ -182,14 +182,14 @@ def _fit(value: Any, shape: Any, rules: _Rules, depth: int) -> Any:
             return _in_range(value, _UINT64, "uint64")
         return _fit(value, get_args(shape)[0], rules, depth)
     if origin in (Union, types.UnionType):
-        inner = [one for one in get_args(shape) if one is not type(None)]
+        inner = [item for item in get_args(shape) if item is not type(None)]
         return _fit(value, inner[0], rules, depth) if value is not None and len(inner) == 1 else value
     if isinstance(value, list) and origin in (list, tuple):
         inner = get_args(shape)[0]
-        return [_fit_inner(f"[{at}]", one, inner, rules, depth) for at, one in enumerate(value)]
+        return [_fit_inner(f"[{at}]", item, inner, rules, depth) for at, item in enumerate(value)]
     if isinstance(value, dict) and origin is dict:
         inner = get_args(shape)[1]
-        return {_unicode(name): _fit(one, inner, rules, depth + 1) for name, one in value.items()}
+        return {_unicode(name): _fit(item, inner, rules, depth + 1) for name, item in value.items()}
     if (
         isinstance(value, dict)
         and isinstance(shape, type)
@@ -214,14 +214,14 @@ def _fit_inner(step: str, value: Any, shape: Any, rules: _Rules, depth: int) -> 
 
 
 def _nothing(kind: Any) -> Any:
-    """Return what `null` stands for in a list or map of this type, or None if it stays null."""
+    """Return the value that replaces `null` in a list or map of this type, or None to keep null."""
     if kind in (str, int, float, bool, list, dict):
         return kind()
     return {} if isinstance(kind, type) and issubclass(kind, msgspec.Struct) else None
 
 
 def _in_range(value: Any, allowed: range, kind: str) -> Any:
-    """Raises: JsonError for a number that is too large for Consul's programs."""
+    """Return the value. Raises: JsonError if it overflows the Go type."""
     if isinstance(value, int) and value not in allowed:
         raise JsonError(f"json: cannot unmarshal number {value} into a field of type {kind}")
     return value
@@ -234,24 +234,28 @@ def _unicode(text: str) -> str:
 def _fit_struct(value: dict[str, Any], shape: type, rules: _Rules, depth: int) -> dict[str, Any]:
     names = _fields(shape)
     fitted: dict[str, Any] = {}
-    further: dict[str, Any] = {}
-    for given, one in value.items():
-        key = given.lower()
+    aliased: dict[str, Any] = {}
+    for spelling, item in value.items():
+        key = spelling.lower()
         known = names.get(key) or names.get(rules.aliases.get(key, "").lower())
         if known is None:
             if rules.strict and not getattr(shape, "takes_unknown_fields", is_typeddict(shape)):
-                raise JsonError(f'json: unknown field "{given}"', unknown_in_file(given, one, names, rules.aliases))
+                raise JsonError(
+                    f'json: unknown field "{spelling}"', unknown_in_file(spelling, item, names, rules.aliases)
+                )
             continue
-        if one is not None or type(None) in get_args(known[1]):
-            into = fitted if key in names else further
-            into[known[0]] = _fit_inner(given, one, known[1], rules, depth)
-    empty = {name for name, one in fitted.items() if not one and name in further and type(one) is type(further[name])}
-    return {**further, **{name: one for name, one in fitted.items() if name not in empty}}
+        if item is not None or type(None) in get_args(known[1]):
+            into = fitted if key in names else aliased
+            into[known[0]] = _fit_inner(spelling, item, known[1], rules, depth)
+    empty = {
+        name for name, item in fitted.items() if not item and name in aliased and type(item) is type(aliased[name])
+    }
+    return {**aliased, **{name: item for name, item in fitted.items() if name not in empty}}
 
 
 @cache
 def _fields(shape: Any) -> dict[str, tuple[str, Any]]:
-    """Return the name in JSON and the type of each field, by its name in lower case."""
+    """Return each field's JSON name and type, by lowercase name."""
     kinds = get_type_hints(shape, include_extras=True)
     if is_typeddict(shape):
         return {name.lower(): (name, kind) for name, kind in kinds.items()}
@@ -283,27 +287,27 @@ def syntax_fault(error: json.JSONDecodeError) -> str:
 
 
 def _is_in_object(before: str) -> bool:
-    """Return whether the innermost open bracket is that of an object."""
+    """Return whether the innermost open bracket belongs to an object."""
     opened = 0
-    for sign in reversed(_STRINGS.sub("", before)):
-        opened += (sign in "{[") - (sign in "}]")
+    for char in reversed(_STRINGS.sub("", before)):
+        opened += (char in "{[") - (char in "}]")
         if opened > 0:
-            return sign == "{"
+            return char == "{"
     return True
 
 
 def type_fault(error: msgspec.ValidationError, value: Any, shape: Any, fields: Callable[[Any], Any]) -> str:
     """Return Go's message for a value of the wrong type.
 
-    `value` was converted to `shape`. `fields` returns the fields of a struct by their names in
-    lower case, each with its type. Go's name of a struct is its `consul_name`. One without it is
-    read separately from the object around it, so the message only names its fields.
+    `error` arose from converting `value` to `shape`. `fields` returns a struct's fields and their
+    types by lowercase name. A struct's Go name is its `consul_name`. Consul decodes a struct
+    without one separately from the enclosing object, so the message names only its fields.
     """
-    found = _FAULT.fullmatch(str(error))
-    if found is None:
+    match = _FAULT.fullmatch(str(error))
+    if match is None:
         return f"json: cannot unmarshal: {error}"
     owner, path = "", ""
-    for name, number in _STEP.findall(found[2] or ""):
+    for name, number in _STEP.findall(match[2] or ""):
         shape = _plain(shape)
         if name:
             owner = getattr(shape, "consul_name", "")
@@ -312,42 +316,44 @@ def type_fault(error: msgspec.ValidationError, value: Any, shape: Any, fields: C
             value = value[name]
         else:
             shape = get_args(shape)[-1 if get_origin(shape) is dict else 0]
-            value = value[int(number)] if number else next(one for one in value.values() if not _fits(one, shape))
-    place = f"struct field {owner}{path}" if path else "value"
-    return f"json: cannot unmarshal {_kind(value, shape)} into Go {place} of type {_type(shape)}"
+            value = value[int(number)] if number else next(item for item in value.values() if not _fits(item, shape))
+    target = f"struct field {owner}{path}" if path else "value"
+    return f"json: cannot unmarshal {_kind(value, shape)} into Go {target} of type {_type(shape)}"
 
 
 def type_fault_in_file(error: msgspec.ValidationError, value: Any) -> str:
-    """Return a message for people, such as `port = "8080": must be a whole number`, or "" for other
-    errors."""
-    found = _FAULT.fullmatch(str(error))
-    if found is None:
+    """Return a readable message for a type error, such as `port = "8080": must be a whole number`,
+    or "" for other errors."""
+    match = _FAULT.fullmatch(str(error))
+    if match is None:
         return ""
     path, each = "", ""
-    for name, number in _STEP.findall(found[2] or ""):
-        if not name and not number:  # a value of an object, whose key msgspec does not tell
+    for name, number in _STEP.findall(match[2] or ""):
+        if not name and not number:  # a value in an object, whose key msgspec does not report
             each = "each value "
             break
         path += f".{name.lower()}" if name else f"[{number}]"
         value = value[name or int(number)]
-    allowed = " or ".join(_IN_WORDS.get(one, one) for one in found[1].split(" | ") if one != "null")
+    allowed = " or ".join(
+        _IN_WORDS.get(type_name, type_name) for type_name in match[1].split(" | ") if type_name != "null"
+    )
     return f"{path.lstrip('.') or 'this'} = {json.dumps(value, ensure_ascii=False, default=str)[:100]}: {each}must be {allowed}"
 
 
 def unknown_in_file(key: str, value: Any, names: Iterable[str], aliases: Mapping[str, str]) -> str:
-    """Return a message for an unknown field in a file, with the nearest of `names` or of the other
-    spellings in `aliases`."""
+    """Return the message for an unknown field in a file, suggesting the closest of `names` and
+    `aliases`."""
     if isinstance(value, Mapping) and "name" in names:  # service "web" { … }
-        return f'{key} is not a known setting; a name stands inside, as in name = "{key}"'
+        return f'{key} is not a known setting; put the name inside the block, as in name = "{key}"'
     known = {*aliases, *names} - {name.lower() for name in aliases.values()}
     near = difflib.get_close_matches(key.lower(), sorted(known), n=1, cutoff=0.6)
     return f"{key} is not a known setting{f'; the nearest is {near[0]}' if near else ''}"
 
 
 def _plain(shape: Any) -> Any:
-    """Return the type without alternatives such as None."""
+    """Unwrap `Annotated` and optional types."""
     while get_origin(shape) in (Annotated, Union, UnionType):
-        shape = next(one for one in get_args(shape) if one is not type(None))
+        shape = next(argument for argument in get_args(shape) if argument is not type(None))
     return shape
 
 

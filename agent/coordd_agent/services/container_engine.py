@@ -1,12 +1,11 @@
-"""Registers the services of running containers, from the socket of Docker or Podman, and removes
-them when the containers end.
+"""Watches the Docker or Podman socket, and registers the services of containers while they run.
 
-After each event of the engine, and after each new connection, the agent reads the whole list of
-containers. So it need not understand the events, and can't miss one. While the socket can't be
-reached, and after a restart of the agent until the first list arrives, the services stay registered.
+After every event and every reconnect, the agent lists all containers again, so it does not need to
+interpret events and can't miss one. Services stay registered while the socket is unreachable, and
+after an agent restart until the first list arrives.
 
-Requests use HTTP/1.0, so the answer ends with the connection. Docker ends support for requests
-without the version of its API.
+Requests use HTTP/1.0, so a response ends when the connection closes. They include the API version,
+because Docker has deprecated unversioned requests.
 """
 
 import asyncio
@@ -33,14 +32,14 @@ _EVENTS = '{"type":["container"],"event":["start","die","died","pause","unpause"
 _MAX_LIST_BYTES = 16 * 1024 * 1024
 _ANSWER_S = 10.0
 _PAUSE_S = 0.1
-"""Pause between two lists, because events come in groups."""
+"""Delay between listings, because events come in bursts."""
 _MIN_PAUSE_S, _MAX_PAUSE_S = 0.5, 10.0
-"""Between two connections."""
+"""Backoff for reconnects."""
 
 
 class ContainerEngine:
     def __init__(self, socket: str, registrar: Registrar, require: Callable[[Iterable[CheckSpec]], None]) -> None:
-        """`require` raises DeniedError for checks that labels may not ask for."""
+        """`require` raises DeniedError for checks that labels are not allowed to define."""
         self._socket = socket
         self._registrar = registrar
         self._require = require
@@ -48,12 +47,13 @@ class ContainerEngine:
         self._faults: dict[str, str] = {}
         """Why containers are not registered, by name. Each error is logged once."""
         self._prefix = ""
-        """Beginning of all paths, such as `/v1.44`."""
+        """The API version prefix for paths, such as `/v1.44`."""
         self._problem = ""
-        """Why the list can't be read at present, or ""."""
+        """Why containers can't currently be listed, or ""."""
 
     async def run(self) -> None:
-        """Follow the containers, or without a socket only remove what earlier ones have left."""
+        """Watch the containers. If no socket is configured, only deregister services left by
+        earlier runs."""
         if not self._socket:
             with contextlib.suppress(CoorddError):  # the registrar has logged the error
                 await self._register([], {})
@@ -64,8 +64,8 @@ class ContainerEngine:
             try:
                 await self._follow()
             except (OSError, ValueError, EOFError, msgspec.MsgspecError, CoorddError) as error:
-                told = error.strerror if isinstance(error, OSError) else str(error)
-                self._tell((told or str(error) or "it does not answer").lower())
+                reason = error.strerror if isinstance(error, OSError) else str(error)
+                self._tell((reason or str(error) or "no response").lower())
             if clock() - begun > 2 * _MAX_PAUSE_S:
                 backoff.reset()
             await asyncio.sleep(backoff.next_with_jitter())
@@ -89,25 +89,25 @@ class ContainerEngine:
                 await asyncio.sleep(_PAUSE_S)
 
     async def _look(self) -> None:
-        async with asyncio.timeout(_ANSWER_S), self._answer(f"{self._prefix}/containers/json") as (answer, _):
+        async with asyncio.timeout(_ANSWER_S), self._answer(f"{self._prefix}/containers/json") as (body, _):
             try:
-                await answer.readexactly(_MAX_LIST_BYTES)
+                await body.readexactly(_MAX_LIST_BYTES)
             except asyncio.IncompleteReadError as ended:
                 content = ended.partial
             else:
                 raise ValueError(f"its list has more than {_MAX_LIST_BYTES} bytes")
         # In a thread: the first list may have a thousand containers.
-        self._described, faults = await asyncio.to_thread(describe_all, content, self._described)
+        self._described, errors = await asyncio.to_thread(describe_all, content, self._described)
         services: list[ServiceWithChecks] = []
-        for name, one in self._described.items():
+        for name, described in self._described.items():
             try:
-                self._require(check for service in one.services for check in service.checks)
-                services += one.services
+                self._require(check for service in described.services for check in service.checks)
+                services += described.services
             except DeniedError as error:
-                faults[name] = str(error)
-            if one.fault:
-                faults[name] = one.fault
-        await self._register(services, faults)
+                errors[name] = str(error)
+            if described.fault:
+                errors[name] = described.fault
+        await self._register(services, errors)
 
     async def _register(self, services: Sequence[ServiceWithChecks], faults: dict[str, str]) -> None:
         """Replace the services of all containers. Raises: RequestError if the disk is full; nothing
@@ -119,14 +119,14 @@ class ContainerEngine:
             return changed
 
         await self._registrar.change(change)
-        for name, fault in faults.items():
-            if self._faults.get(name) != fault:
-                log.error("container %s is not registered: %s", name, fault)
+        for name, error in faults.items():
+            if self._faults.get(name) != error:
+                log.error("container %s is not registered: %s", name, error)
         self._faults = faults
 
     @contextlib.asynccontextmanager
     async def _answer(self, path: str) -> AsyncIterator[tuple[asyncio.StreamReader, dict[bytes, bytes]]]:
-        """Yield the body and the headers of the answer. Raises: OSError, ValueError."""
+        """Send a GET, and yield the response's body and headers. Raises: OSError, ValueError."""
         async with asyncio.timeout(_ANSWER_S):
             reader, writer = await asyncio.open_unix_connection(self._socket)
         try:
@@ -136,7 +136,7 @@ class ContainerEngine:
                 headers: dict[bytes, bytes] = {}
                 await read_headers(reader, headers)
             if status != 200:
-                raise ConnectionError(f"it answers {status} {reason}")
+                raise ConnectionError(f"HTTP status {status} {reason}")
             yield reader, headers
         finally:
             writer.transport.abort()

@@ -1,23 +1,23 @@
-"""Reads services from the labels of containers, in the list that Docker and Podman return.
+"""Derives services from container labels in a Docker or Podman container list.
 
-    coordd.name=web               a field of a service, as in a file of `services_dir`
+    coordd.name=web               a service field, as in a file in `services_dir`
     coordd.port=8080              the port inside the container
-    coordd.meta.rack=7            a key of its metadata
-    coordd.check.http=/health     a setting of its check; a path is requested at the service's own address
-    coordd.check.tcp=true         the same for tcp, udp, grpc and h2ping: true stands for the service's own address
+    coordd.meta.rack=7            a metadata key
+    coordd.check.http=/health     a check setting; a path is relative to the service's address
+    coordd.check.tcp=true         for tcp, udp, grpc and h2ping, true means the service's address
     coordd.9090.name=admin        a field for one of several ports
 
-Registrator's labels have the effect that they have there (`registrator_labels.py`). If a container
-has both, `coordd.` wins.
+Registrator's labels are supported too (`registrator_labels.py`). If a container has both, `coordd.`
+wins.
 
-**TCP and UDP.** If a port of the container is published for both, there are two services with one
-name, and the one for UDP has the tag `udp`.
+**TCP and UDP.** A port published for both protocols yields two services with the same name. The UDP
+one has the tag `udp`.
 
-**A shared network.** A container may use that of another one (`network_mode: service:vpn`). Then its
-ports are reached where those of the other one are.
+**Shared networks.** A container that uses another's network (`network_mode: service:vpn`) is
+reached through that container's addresses and ports.
 
-**HEALTHCHECK.** While the engine calls a container unhealthy, a further check of its services is
-critical.
+**HEALTHCHECK.** While the engine reports a container as unhealthy, its services get an extra,
+critical check.
 """
 
 import re
@@ -44,7 +44,7 @@ MAX_CONTAINERS = 1_000
 _LABEL = re.compile(r"coordd\.(?:(\d{1,5})\.)?(.+)")
 _UDP = "udp"
 _SWARMS_OWN = "ingress"
-"""The network by which Docker's swarm publishes ports. Others reach no container there."""
+"""The network through which Docker Swarm publishes ports. Containers are not reachable on it."""
 _COMMA = re.compile(r"(?<!\\),")
 _FIELDS = {field.name: field for field in SERVICE if field.by_hand}
 _AT_OWN_ADDRESS = ("tcp", "udp", "grpc", "h2ping")
@@ -52,7 +52,8 @@ _AT_OWN_ADDRESS = ("tcp", "udp", "grpc", "h2ping")
 
 _UNHEALTHY = "(unhealthy)"
 _HEALTHCHECK = CheckSpec(name="HEALTHCHECK of the container", notes="unhealthy", ttl_ms=LONGEST_MS, status="critical")
-"""The check of an unhealthy container. Nobody reports for it: it ends when the container is well."""
+"""The check for an unhealthy container. It is never updated, only removed when the container
+recovers."""
 
 
 class Port(msgspec.Struct, frozen=True, rename="pascal"):
@@ -85,7 +86,8 @@ class Container(msgspec.Struct, frozen=True, rename="pascal"):
     names: list[str]
     id: str = ""
     status: str = ""
-    """Text such as `Up 5 minutes (unhealthy)`. Only the last word is kept: the rest always changes."""
+    """Such as `Up 5 minutes (unhealthy)`. Only the health suffix is kept, because the rest changes
+    constantly."""
     host_config: HostConfig = HostConfig()
     state: str = ""
     created: int = 0
@@ -96,7 +98,7 @@ class Container(msgspec.Struct, frozen=True, rename="pascal"):
 
     @property
     def name(self) -> str:
-        """Return the container's own name. Further ones come from containers that are linked to it."""
+        """Return the container's own name. Its other names come from container links."""
         return min(self.names, key=lambda name: name.count("/"), default="").removeprefix("/")
 
     @property
@@ -105,30 +107,35 @@ class Container(msgspec.Struct, frozen=True, rename="pascal"):
 
 
 def read_containers(content: bytes) -> tuple[list[Container], dict[str, str]]:
-    """Return the running containers with labels for the agent, oldest first, and why others are
-    left out, by name. Raises: msgspec.MsgspecError if the content is no list."""
-    found, faults = [], {}
+    """Return the running containers that have service labels, oldest first, and the errors of
+    skipped containers by name. Raises: msgspec.MsgspecError if the content is not a list."""
+    labelled, errors = [], {}
     running: dict[str, Container] = {}
     for number, row in enumerate(msgspec.json.decode(content, type=list[msgspec.Raw])):
         try:
-            one = msgspec.json.decode(row, type=Container)
+            container = msgspec.json.decode(row, type=Container)
         except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-            faults[f"number {number}"] = f"its description can't be read: {error}"
+            errors[f"number {number}"] = f"its description can't be read: {error}"
             continue
-        if one.state == "running":
-            running |= dict.fromkeys((one.id, one.name), one)
-            if _labels_by_port(one.labels or {}):
-                found.append(msgspec.structs.replace(one, status=_UNHEALTHY if one.status.endswith(_UNHEALTHY) else ""))
-    found = [_with_shared_network(one, running) for one in found]
-    found.sort(key=lambda one: (one.created, one.name))
-    if len(found) > MAX_CONTAINERS:
-        left_out = f"{MAX_CONTAINERS} others have labels, which is the limit"
-        faults[found[MAX_CONTAINERS].name] = left_out + ", nor is any newer one"
-    return found[:MAX_CONTAINERS], faults
+        if container.state == "running":
+            running |= dict.fromkeys((container.id, container.name), container)
+            if _labels_by_port(container.labels or {}):
+                labelled.append(
+                    msgspec.structs.replace(
+                        container, status=_UNHEALTHY if container.status.endswith(_UNHEALTHY) else ""
+                    )
+                )
+    labelled = [_with_shared_network(container, running) for container in labelled]
+    labelled.sort(key=lambda container: (container.created, container.name))
+    if len(labelled) > MAX_CONTAINERS:
+        reason = f"{MAX_CONTAINERS} others have labels, which is the limit"
+        errors[labelled[MAX_CONTAINERS].name] = reason + ", nor is any newer one"
+    return labelled[:MAX_CONTAINERS], errors
 
 
 def _with_shared_network(container: Container, running: Mapping[str, Container]) -> Container:
-    """Return the container with the addresses and published ports of the one whose network it uses."""
+    """Give a container that uses another container's network that container's addresses and
+    published ports."""
     mode, _, other = container.host_config.network_mode.partition(":")
     if mode != "container" or (owner := running.get(other)) is None:
         return container
@@ -142,18 +149,19 @@ class Described(NamedTuple):
 
 
 def describe_all(content: bytes, known: Mapping[str, Described]) -> tuple[dict[str, Described], dict[str, str]]:
-    """Return the services of the containers in a list, by container name, and why others are left
-    out.
+    """Return each listed container's services, and the errors of skipped containers, both by name.
 
-    A container that has not changed is taken from `known`, the previous result, because to examine
-    one takes 0.4 ms. Raises: msgspec.MsgspecError if the content is no list.
+    Unchanged containers are reused from `known`, the previous result, because describing one takes
+    0.4 ms. Raises: msgspec.MsgspecError if the content is not a list.
     """
-    containers, faults = read_containers(content)
+    containers, errors = read_containers(content)
     described = {}
-    for one in containers:
-        before = known.get(one.name)
-        described[one.name] = before if before is not None and before.container == one else _describe(one)
-    return described, faults
+    for container in containers:
+        before = known.get(container.name)
+        described[container.name] = (
+            before if before is not None and before.container == container else _describe(container)
+        )
+    return described, errors
 
 
 def _describe(container: Container) -> Described:
@@ -164,8 +172,8 @@ def _describe(container: Container) -> Described:
 
 
 def services_of(container: Container) -> Iterator[ServiceWithChecks]:
-    """Yield a service for each port that the labels name, or else for each published or known port.
-    Raises: ConfigError or InvalidError that says which label is wrong."""
+    """Yield a service for each port that the labels name, or else for each published or exposed
+    port. Raises: ConfigError or InvalidError, which names the invalid label."""
     by_port = _labels_by_port(container.labels or {})
     common = by_port.pop(0, {})
     if "ignore" in common:
@@ -176,7 +184,9 @@ def services_of(container: Container) -> Iterator[ServiceWithChecks]:
         ports.add(chosen)
     elif "name" in common:
         known = container.ports or ()
-        ports |= {one.private_port for one in known if one.is_published} or {one.private_port for one in known}
+        ports |= {entry.private_port for entry in known if entry.is_published} or {
+            entry.private_port for entry in known
+        }
     described = {port: common | by_port.get(port, {}) for port in sorted(ports) or [0]}
     if not any("name" in one for one in described.values()):
         raise ConfigError("no label names the service: add coordd.name")
@@ -194,30 +204,31 @@ def services_of(container: Container) -> Iterator[ServiceWithChecks]:
 
 
 def _published(container: Container, port: int) -> list[Port]:
-    """Return where others reach this port of the container on the host."""
+    """Return the host bindings that publish this container port."""
     ports = [*(container.ports or ()), *(container.shared_ports or ())]
-    return [one for one in ports if one.private_port == port and one.is_published]
+    return [binding for binding in ports if binding.private_port == port and binding.is_published]
 
 
 def _labels_by_port(labels: Mapping[str, str]) -> dict[int, dict[str, str]]:
-    """Return what the labels say of each port, by the names of fields; 0 stands for all ports."""
-    found: dict[int, dict[str, str]] = {}
+    """Group label values by port and field name. Port 0 applies to all ports."""
+    by_port: dict[int, dict[str, str]] = {}
     for port, name, text in registrator_labels.read(labels):
-        found.setdefault(port, {})[name] = text
+        by_port.setdefault(port, {})[name] = text
     for label, text in labels.items():
         if (parts := _LABEL.fullmatch(label)) is not None:
-            found.setdefault(int(parts[1] or 0), {})[parts[2]] = text
-    return found
+            by_port.setdefault(int(parts[1] or 0), {})[parts[2]] = text
+    return by_port
 
 
 def _number(text: str) -> int:
     if not re.fullmatch(r"\d{1,5}", text, re.ASCII):
-        raise ConfigError(f"port = {text!r}: must be a port's number")
+        raise ConfigError(f"port = {text!r}: must be a port number")
     return int(text)
 
 
 def _service(container: Container, port: int, labels: Mapping[str, str], protocol: str = "") -> ServiceWithChecks:
-    """Return the service for one port. `protocol` is tcp or udp if there is another one for the other."""
+    """Return the service for one port. `protocol` is only set if the port is published for both TCP
+    and UDP."""
     address, reached = _reached_at(container, port, protocol)
     host = address or "localhost"
     target = f"[{host}]:{reached}" if ":" in host else f"{host}:{reached}"
@@ -234,12 +245,12 @@ def _service(container: Container, port: int, labels: Mapping[str, str], protoco
         else:
             values[name] = from_text(_FIELDS[name].kind, text) if name in _FIELDS else text
     if "tags" in labels:
-        values["tags"] = [one.strip().replace("\\,", ",") for one in _COMMA.split(labels["tags"]) if one.strip()]
+        values["tags"] = [tag.strip().replace("\\,", ",") for tag in _COMMA.split(labels["tags"]) if tag.strip()]
     values |= {"id": f"container:{container.name}" + (f":{port}" if port else ""), "port": reached}
     if protocol == _UDP:
         values |= {"id": f"{values['id']}:{_UDP}", "tags": [*values.get("tags", ()), _UDP]}
     if protocol and (_UDP in check) != (protocol == _UDP):
-        check = {}  # it asks the other protocol's port
+        check = {}  # the check targets the other protocol's port
     values |= {"meta": meta} if meta else {}
     values |= {"checks": [check]} if check else {}
     try:
@@ -252,18 +263,18 @@ def _service(container: Container, port: int, labels: Mapping[str, str], protoco
 
 
 def _reached_at(container: Container, port: int, protocol: str) -> tuple[str, int]:
-    """Return the address, or "" for the host's, and the port at which others reach this port. A
-    container without an address of its own shares the host's network."""
-    for one in _published(container, port):
-        if protocol in ("", one.type):
-            return "" if is_unspecified(one.ip) else one.ip, one.public_port
+    """Return the address ("" for the host's) and port at which this container port is reachable. A
+    container without its own address uses the host's network."""
+    for binding in _published(container, port):
+        if protocol in ("", binding.type):
+            return "" if is_unspecified(binding.ip) else binding.ip, binding.public_port
     by_name = container.network_settings.networks or {}
     networks = [by_name[name] for name in sorted(by_name, key=lambda name: name == _SWARMS_OWN)]
     return next((ip for network in networks for ip in (network.ipv4, network.ipv6) if ip), ""), port
 
 
 def _check_setting(name: str, text: str, target: str) -> tuple[str, Any]:
-    """Return a setting of a check in the form that it has in a file. Raises: ConfigError."""
+    """Convert a check label to the setting that a service file would have. Raises: ConfigError."""
     try:
         if f"{name}_ms" in SETTINGS:
             return f"{name}_ms", parse_duration(text) // 10**6

@@ -1,6 +1,5 @@
-"""Reads and writes the agent's data folder: registrations, results of checks, the node's id, the
-ids of the agent's runs, and the known servers. A thread writes, so the event loop never waits
-for the disk."""
+"""The agent's data directory: registrations, check results, the node id, run ids and known servers.
+Writes run in a thread, so the event loop never waits for the disk."""
 
 import asyncio
 import contextlib
@@ -19,20 +18,21 @@ from coordd_agent.services.store import DirectoryLock, read_small, write_durably
 log = logging.getLogger(__name__)
 
 RESULTS_PAUSE_S = 1.0
-"""Pause between two writes of check results. They change often and are written together."""
+"""Interval between writes of check results, which change often and are batched."""
 FIRST_RESULTS_PAUSE_S = 0.1
-"""The same for urgent ones, such as a check's first result, without which DNS lacks the service after a crash."""
+"""The interval for urgent results. Losing a check's first result in a crash would keep its service
+out of DNS."""
 _SERVERS_FILE = "servers.json"
 _CONFIGURED_FILE = "configured-servers.json"
 """What `[[servers]]` contained when the known servers were learned."""
 _RUNS_FILE = "runs"
 MAX_RUNS = 15
 RESULTS_FILE = "ttl-reports.json"
-"""The file once contained only reports of TTL checks, hence its name."""
+"""The name is historical: the file holds the results of all checks."""
 
 
 class Persistence:
-    """The data folder of the agent, which it locks. Raises: InUseError, StorageError."""
+    """Locks and accesses the agent's data directory. Raises: InUseError, StorageError."""
 
     def __init__(self, directory: Path) -> None:
         self._lock = DirectoryLock(directory)
@@ -56,18 +56,19 @@ class Persistence:
         known = read_small(path)
         if known is not None and known.strip():
             return known.decode("utf-8-sig", errors="replace").strip()
-        drawn = str(uuid.uuid4())
-        write_durably(path, drawn.encode() + b"\n")
-        return drawn
+        new_id = str(uuid.uuid4())
+        write_durably(path, new_id.encode() + b"\n")
+        return new_id
 
     def node_name(self, host: str) -> str:
-        """Return the name of this node: that of the host, or the last one while the host has none."""
+        """Return the node name: the host name, or the last saved name while the host name is a
+        placeholder."""
         path = self.directory / "node-name"
         known = (read_small(path) or b"").decode(errors="replace").strip()
         if host in UNNAMED_HOSTS:
             return known or host
         if host != known:
-            with contextlib.suppress(StorageError):  # a full disk keeps no agent from starting
+            with contextlib.suppress(StorageError):  # a full disk must not keep the agent from starting
                 write_durably(path, host.encode() + b"\n")
         return host
 
@@ -77,8 +78,8 @@ class Persistence:
         return AgentRun(uuid.uuid4().hex[:16], tuple(before[-MAX_RUNS:]))
 
     def begin_run(self, run: AgentRun) -> None:
-        """Save the run. This must happen before the catalog hears of it. If the disk is full, the
-        agent starts nevertheless."""
+        """Save the run. Call this before sending it to the catalog. A failure, such as a full disk,
+        is only logged."""
         try:
             write_durably(self.directory / _RUNS_FILE, "\n".join([*run.before, run.id, ""]).encode())
         except StorageError as error:
@@ -89,7 +90,7 @@ class Persistence:
         await self._save(_RUNS_FILE, f"{run.id}\n".encode())
 
     def servers(self) -> list[tuple[str, str]]:
-        """Return client address and public key of the servers that were last known."""
+        """Return the client address and public key of each last known server."""
         content = read_small(self.directory / _SERVERS_FILE)
         try:
             return list(msgspec.json.decode(content, type=dict[str, str]).items()) if content else []
@@ -97,11 +98,11 @@ class Persistence:
             raise StorageError(f"{self.directory / _SERVERS_FILE} can't be read: {error}; remove it") from error
 
     def servers_beside(self, configured: Mapping[str, str]) -> tuple[dict[str, str], dict[str, str]]:
-        """Return the known servers to use together with the configured ones, and those to use only
-        if none of the configured servers answers. Raises: StorageError.
+        """Return the learned servers to use alongside the configured ones, and those to use only if
+        no configured server responds. Raises: StorageError.
 
-        If other servers were configured when they were learned, and none of them is configured now,
-        the configuration means another cluster. Then there are none.
+        If the configuration has changed and names none of the learned servers, it refers to another
+        cluster, and both results are empty.
         """
         learned = dict(self.servers())
         self._configured = _as_json(dict(sorted(configured.items())))
@@ -123,7 +124,7 @@ class Persistence:
             await asyncio.to_thread(write_durably, self.directory / "services.json", content)
 
     def save_results_soon(self, first: bool) -> None:
-        """Have the results written. `first` has them written without the usual pause."""
+        """Schedule a write of the check results. `urgent` skips the usual delay."""
         self._results_wanted.set()
         if first:
             self._first_result.set()
@@ -142,7 +143,7 @@ class Persistence:
                         await self._first_result.wait()
         finally:
             if self._results_wanted.is_set():
-                # Not in a thread: nobody would wait for its end any more.
+                # Write synchronously, because nothing would wait for a thread during shutdown.
                 with contextlib.suppress(StorageError):
                     write_durably(self.directory / RESULTS_FILE, results())
 
@@ -150,7 +151,7 @@ class Persistence:
         self._lock.close()
 
     async def _save(self, name: str, content: bytes) -> None:
-        """Write a file that the agent can do without. An error is logged."""
+        """Write a file on a best-effort basis, logging any error."""
         try:
             async with self._writing:
                 await asyncio.to_thread(write_durably, self.directory / name, content)

@@ -1,8 +1,7 @@
-"""Changes the registrations of this host, first on disk and then in effect.
+"""Applies changes to this host's registrations, persisting each one before it takes effect.
 
-Changes wait in a queue, and all that wait are written together, each applied to the result of the
-one before. One that is refused does not affect the others. Reading the files again is such a change
-too, so reloads never overlap.
+Changes are queued, applied in order and written as one batch. A rejected change does not affect the
+others. A reload of the files is queued like any other change, so reloads never overlap.
 """
 
 import asyncio
@@ -35,9 +34,10 @@ log = logging.getLogger(__name__)
 Change: TypeAlias = Callable[[Registrations], Registrations]
 _RETRY_S = 30.0
 MAX_LINES = 20
-"""How many log lines one change may cause. A reload can bring thousands of services."""
+"""Maximum log lines per change. A reload can register thousands of services."""
 MIN_S = 60.0
-"""The shortest time until a critical service is deregistered, as in Consul: it may just restart."""
+"""Minimum time before a critical service is deregistered, as in Consul. The service may only be
+restarting."""
 LOOK_S = 5.0
 
 
@@ -48,7 +48,7 @@ class _Waiting(NamedTuple):
 
 class Registrar:
     def __init__(self, registry: Registry, keeper: Persistence, services_dir: Path | None, files: Files) -> None:
-        """Load what is saved and what is in the files. Raises: StorageError."""
+        """Load the saved registrations and apply the service files. Raises: StorageError."""
         self.file_faults: dict[str, str] = {}
         self._registry = registry
         self._keeper = keeper
@@ -78,8 +78,8 @@ class Registrar:
         await done
 
     async def reload(self) -> None:
-        """Read the files again. The log names those with errors, whose previous content stays.
-        Raises: ConfigError if the folder can't be read, RequestError."""
+        """Reload the service files. A file with errors is logged and keeps its previous
+        definitions. Raises: ConfigError if the directory can't be read, RequestError."""
         async with self._reading:
             files = await asyncio.to_thread(read_files, self._services_dir)
             await self.change(self._with(files))
@@ -96,12 +96,12 @@ class Registrar:
 
     async def _apply(self, waiting: list[_Waiting]) -> None:
         registered, accepted = self._registry.registered, []
-        for one in waiting:
+        for pending in waiting:
             try:
-                registered = one.change(registered)
-                accepted.append(one.done)
+                registered = pending.change(registered)
+                accepted.append(pending.done)
             except RequestError as error:
-                _end(one.done, error)
+                _end(pending.done, error)
         refusal = await self._save(to_bytes(registered))
         if refusal is None and registered is not self._registry.registered:
             _warn_of_names(registered, self._registry.registered)
@@ -127,25 +127,25 @@ class Registrar:
     def _with(self, files: Files) -> Change:
         def change(known: Registrations) -> Registrations:
             changed, refused = apply_files(known, files.contents, files.faults)
-            faults = {**files.faults, **refused}
-            for file, fault in faults.items():
-                log.error("%s: %s: %s", self._refusal, file, fault)
-            self.file_faults = faults
+            errors = {**files.faults, **refused}
+            for file, error in errors.items():
+                log.error("%s: %s: %s", self._refusal, file, error)
+            self.file_faults = errors
             return changed
 
         return change
 
 
 def _warn_of_names(registered: Registrations, before: Registrations) -> None:
-    known = {one.definition.name for one in before.services.values()}
+    known = {service.definition.name for service in before.services.values()}
     for name in sorted({one.definition.name for one in registered.services.values()} - known):
-        if fault := dns_fault(name):
-            log.warning("%s", fault)
+        if problem := dns_fault(name):
+            log.warning("%s", problem)
 
 
 def _tell(registered: Registrations, before: Registrations) -> None:
-    """Log what was registered and deregistered. People watch these lines in `/v1/agent/monitor`."""
-    was = {key: one.definition for key, one in before.services.items()}
+    """Log registrations and deregistrations. Operators watch these lines in `/v1/agent/monitor`."""
+    was = {key: service.definition for key, service in before.services.items()}
     now = {key: one.definition for key, one in registered.services.items()}
     changed = [("registered", key) for key, one in now.items() if was.get(key) != one]
     changed += [("deregistered", key) for key in was if key not in now]
@@ -156,7 +156,7 @@ def _tell(registered: Registrations, before: Registrations) -> None:
 
 
 def _end(done: "asyncio.Future[None]", error: RequestError | None) -> None:
-    """Finish a caller's future, unless the caller has given up."""
+    """Resolve a caller's future, unless it was cancelled."""
     if done.done():
         return
     if error is None:
@@ -166,14 +166,15 @@ def _end(done: "asyncio.Future[None]", error: RequestError | None) -> None:
 
 
 class _Timer(NamedTuple):
-    """Since when a check is critical, in monotonic seconds, and under which registration."""
+    """When a check became critical (monotonic seconds), and the registration it had then."""
 
     since: float
     service: LocalService
     check: LocalCheck
 
     def is_current(self, known: Registrations) -> bool:
-        """Return whether neither was registered again. A registration always creates new objects."""
+        """Return whether the service and check have not been re-registered, which always creates
+        new objects."""
         check = self.check
         return known.services.get(check.service_id) is self.service and known.checks.get(check.spec.id) is check
 
@@ -194,8 +195,8 @@ class CriticalServices:
         """By check id."""
 
     def changed(self, checks: Collection[str], now: float) -> None:
-        """Note that these checks have another result. If there are none, all checks are looked at:
-        the registrations have changed."""
+        """Update the timers of these checks after their results changed. An empty collection means
+        that the registrations changed, and updates all timers."""
         known = self._registry.registered
         for check_id in checks or [*self._timers, *self._registry.checks]:
             state, timer = self._registry.checks.get(check_id), self._timers.get(check_id)
@@ -206,7 +207,7 @@ class CriticalServices:
                 self._timers[check_id] = _Timer(now, known.services[state.service_id], known.checks[check_id])
 
     def due(self, now: float) -> dict[str, str]:
-        """Return the services to deregister, each with the check that demands it."""
+        """Return the services to deregister, each with the check that triggered it."""
         return {timer.check.service_id: check_id for check_id, timer in self._timers.items() if timer.is_due(now)}
 
     async def run(self) -> None:

@@ -1,16 +1,17 @@
-"""The services and checks that are registered on this host, as an immutable value.
+"""The services and checks registered on this host, as an immutable value.
 
-Each function returns a new `Registrations` or raises an error. So a change can be written to disk
-before it takes effect, and one that fails leaves nothing behind.
+Each function returns a new `Registrations` or raises. A change can therefore be persisted before it
+takes effect, and a failed change has no side effects.
 
 Services and checks come from files (`services_dir`), from requests over the local socket or HTTP,
-and from the labels of containers. If two of them use the same id:
+and from container labels. If two sources use the same id:
 
-- A file replaces what a request has registered.
-- The local socket refuses to change what a file defines, because the next reload would undo it.
-- A request over HTTP changes it until the next reload, as in Consul, whose programs register
-  themselves under ids that stand in files.
-- A container replaces nothing.
+- A file replaces a request's registration.
+- The local socket refuses to change a file's definition, because the next reload would undo the
+  change.
+- An HTTP request overrides a file's definition until the next reload, as in Consul, whose clients
+  register themselves under ids that also appear in files.
+- A container never replaces anything.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -44,9 +45,10 @@ class ServiceWithChecks(msgspec.Struct, frozen=True):
     definition: ServiceDefinition
     checks: tuple[CheckSpec, ...] = ()
     token: str = ""
-    """The token of whoever registered the service, for what the agent's own token may not write."""
+    """The token used to register the service. It is the fallback if the agent's own token lacks
+    permission."""
     later: dict[str, FieldValue] = {}
-    """Fields that were added later; see `command.LaterFields`."""
+    """Extension fields; see `command.LaterFields`."""
     container: str = ""
     """Name of the container whose labels describe the service, or ""."""
 
@@ -80,10 +82,10 @@ class Registrations(msgspec.Struct, frozen=True):
     services: Mapping[str, LocalService] = {}
     checks: Mapping[str, LocalCheck] = {}
     maintenance: Mapping[str, str] = {}
-    """The reason for maintenance, by the id of the service. "" stands for the whole host."""
+    """Maintenance reasons by service id, with "" for the whole host."""
 
     def checks_of(self, service_id: str) -> dict[str, LocalCheck]:
-        return {key: one for key, one in self.checks.items() if one.service_id == service_id}
+        return {key: check for key, check in self.checks.items() if check.service_id == service_id}
 
 
 NO_REGISTRATIONS = Registrations()
@@ -102,16 +104,16 @@ def register(
     token: str = "",
     later: Mapping[str, FieldValue] = {},
 ) -> Registrations:
-    """Register a service, and replace the one with the same id. Raises: InvalidError,
-    ConflictError, BusyError.
+    """Register a service, replacing any with the same id. Raises: InvalidError, ConflictError,
+    BusyError.
 
-    With `keep_checks` the service's earlier checks stay, beside the new ones. With `as_consul` the
-    same things are allowed as in Consul:
+    `keep_checks` keeps the service's existing checks in addition to the new ones. `as_consul`
+    selects Consul's semantics:
 
-    - If another service uses the id of a check, the check moves here.
-    - A check may have any target.
-    - A service that a file defines is replaced until the files are read again.
-    - Maintenance ends unless the checks are kept, because in Consul it is a check.
+    - A check id that another service uses moves to this service.
+    - Check targets are not validated.
+    - A service that a file defines is replaced until the next reload.
+    - Maintenance mode ends unless the checks are kept, because Consul implements it as a check.
     """
     checks = _named(definition, tuple(specs), later, any_target=as_consul)
     before = known.services.get(definition.id)
@@ -122,9 +124,9 @@ def register(
             f"service {definition.id} is defined in the configuration file {before.file}; change it there"
         )
     others = {
-        key: one
-        for key, one in known.checks.items()
-        if one.service_id != definition.id or (keep_checks and key not in checks)
+        key: check
+        for key, check in known.checks.items()
+        if check.service_id != definition.id or (keep_checks and key not in checks)
     }
     for key in checks.keys() & others.keys():
         if not as_consul:
@@ -143,11 +145,11 @@ def register(
 
 
 def with_own_ids(known: Registrations, service_id: str, specs: Iterable[CheckSpec]) -> Iterator[CheckSpec]:
-    """Yield the service's checks, with ids that no other service and no check of the host uses.
+    """Yield the service's checks with ids that no other service or host check uses.
 
-    Several instances of Consul's programs choose the same ids. A check whose id is in use gets the
-    service's id appended, for example `alive:web-2`, and keeps it. Raises: ConflictError if that is
-    in use by another service too.
+    Instances of the same Consul client often choose the same check id. A check whose id is taken
+    permanently gets the service id appended, as in `alive:web-2`. Raises: ConflictError if that id
+    is taken too.
     """
     for spec in specs:
         own = _own_id(spec.id, service_id)
@@ -161,12 +163,12 @@ def with_own_ids(known: Registrations, service_id: str, specs: Iterable[CheckSpe
 
 
 def checks_with(known: Registrations, check_id: str) -> dict[str, LocalCheck]:
-    """Return all checks that were registered with this id (`with_own_ids`). The one that has the id
-    itself comes first."""
-    found = {check_id: known.checks[check_id]} if check_id in known.checks else {}
-    begin = _own_id(check_id, "")
-    return found | {
-        key: one for key, one in known.checks.items() if key.startswith(begin) and key == begin + one.service_id
+    """Return all checks that were registered under this id (see `with_unique_ids`), the exact match
+    first."""
+    exact = {check_id: known.checks[check_id]} if check_id in known.checks else {}
+    prefix = _own_id(check_id, "")
+    return exact | {
+        key: check for key, check in known.checks.items() if key.startswith(prefix) and key == prefix + check.service_id
     }
 
 
@@ -197,19 +199,19 @@ def deregister(known: Registrations, service_id: str) -> Registrations:
 def remove_service(known: Registrations, service_id: str) -> Registrations:
     """Remove a service and its checks, until the next reload if a file defines it."""
     return Registrations(
-        {key: one for key, one in known.services.items() if key != service_id},
+        {key: entry for key, entry in known.services.items() if key != service_id},
         {key: one for key, one in known.checks.items() if one.service_id != service_id},
         {key: reason for key, reason in known.maintenance.items() if key != service_id},
     )
 
 
 def add_check(known: Registrations, spec: CheckSpec, service_id: str = "") -> Registrations:
-    """Add a check of the host or of a service, and replace the one with the same id, until the next
-    reload if a file defines it. Raises: InvalidError, NotFoundError, BusyError."""
+    """Add a host or service check, replacing any with the same id. A file's check is only replaced
+    until the next reload. Raises: InvalidError, NotFoundError, BusyError."""
     if service_id and service_id not in known.services:
         raise NotFoundError(f'ServiceID "{service_id}" does not exist')
-    if fault := _check_fault(spec, any_target=True):
-        raise InvalidError(f"check {spec.id}: {fault}")
+    if error := _check_fault(spec, any_target=True):
+        raise InvalidError(f"check {spec.id}: {error}")
     if spec.id not in known.checks and len(known.checks) >= MAX_CHECKS:
         raise BusyError(f"this agent has {MAX_CHECKS} checks, which is its limit; deregister some")
     return msgspec.structs.replace(known, checks={**known.checks, spec.id: LocalCheck(spec, service_id)})
@@ -219,23 +221,24 @@ def remove_check(known: Registrations, check_id: str) -> Registrations:
     """Remove a check, until the next reload if a file defines it. Raises: NotFoundError."""
     if check_id not in known.checks:
         raise unknown_check(check_id)
-    return msgspec.structs.replace(known, checks={key: one for key, one in known.checks.items() if key != check_id})
+    return msgspec.structs.replace(known, checks={key: check for key, check in known.checks.items() if key != check_id})
 
 
 def set_maintenance(known: Registrations, service_id: str, reason: str | None) -> Registrations:
-    """Begin maintenance, or end it if `reason` is None. One that is on already keeps its reason. A
-    `service_id` of "" stands for the whole host. Raises: InvalidError, NotFoundError."""
+    """Enable maintenance mode, or disable it if `reason` is None. If it is already enabled, the
+    reason is kept. A `service_id` of "" means the whole host. Raises: InvalidError,
+    NotFoundError."""
     if service_id and service_id not in known.services:
         raise unknown_service(service_id)
     if reason is None:
         return _without_maintenance(known, service_id)
-    if fault := text_fault("the reason", reason):
-        raise InvalidError(fault)
+    if error := text_fault("the reason", reason):
+        raise InvalidError(error)
     return msgspec.structs.replace(known, maintenance={service_id: reason, **known.maintenance})
 
 
 def _without_maintenance(known: Registrations, service_id: str) -> Registrations:
-    left = {key: one for key, one in known.maintenance.items() if key != service_id}
+    left = {key: reason for key, reason in known.maintenance.items() if key != service_id}
     return msgspec.structs.replace(known, maintenance=left)
 
 
@@ -252,54 +255,54 @@ def apply_files(
     an unreadable file, unless another file uses their ids now.
     """
     now = Registrations(
-        {key: one for key, one in known.services.items() if not one.file},
+        {key: entry for key, entry in known.services.items() if not entry.file},
         {key: one for key, one in known.checks.items() if not one.file},
     )
-    faults: dict[str, str] = {}
+    errors: dict[str, str] = {}
     for content in contents:
         try:
             now = _with_file(now, content)
         except RequestError as error:
-            faults[content.file] = error.text
-    for file in [*unreadable, *faults]:
+            errors[content.file] = error.text
+    for file in [*unreadable, *errors]:
         try:
             now = _with_file(now, _content_of(known, file))
         except RequestError:
             continue  # the error of this file is known already
-    lost = {key: one for key, one in now.checks.items() if one.service_id and one.service_id not in now.services}
-    for key, one in lost.items():
+    orphans = {key: one for key, one in now.checks.items() if one.service_id and one.service_id not in now.services}
+    for key, one in orphans.items():
         if one.file:
-            faults.setdefault(one.file, f"check {key} is of service {one.service_id}, which is not registered")
-    checks = {key: one for key, one in now.checks.items() if key not in lost}
+            errors.setdefault(one.file, f"check {key} belongs to service {one.service_id}, which is not registered")
+    checks = {key: one for key, one in now.checks.items() if key not in orphans}
     maintenance = {key: one for key, one in known.maintenance.items() if not key or key in now.services}
-    return Registrations(now.services, checks, maintenance), faults
+    return Registrations(now.services, checks, maintenance), errors
 
 
 def _with_file(known: Registrations, content: FileContent) -> Registrations:
     """Add the content of a file. Raises: InvalidError, ConflictError."""
     services, checks = dict(known.services), dict(known.checks)
-    for one in content.services:
-        service_id = one.definition.id
-        named = _named(one.definition, one.checks, one.later, any_target=True)
+    for service in content.services:
+        service_id = service.definition.id
+        named = _named(service.definition, service.checks, service.later, any_target=True)
         if (before := services.get(service_id)) is not None:
             if before.file == content.file:
-                raise ConflictError(f"two services of this file have the id {service_id}: give each an id of its own")
+                raise ConflictError(f"two services in this file have the id {service_id}: ids must be unique")
             if before.file:
                 raise ConflictError(f"service {service_id} is defined in {before.file} too")
-            # Checks that requests have added belonged to the registration that ends here.
+            # Checks added by requests belonged to the registration being replaced.
             checks = {key: check for key, check in checks.items() if check.service_id != service_id}
-        services[service_id] = LocalService(one.definition, content.file, one.token, one.later)
+        services[service_id] = LocalService(service.definition, content.file, service.token, service.later)
         _add_all(checks, named, service_id, content.file)
     for check in content.checks:
-        if fault := _check_fault(check.spec, any_target=True):
-            raise InvalidError(f"check {check.spec.id}: {fault}")
+        if error := _check_fault(check.spec, any_target=True):
+            raise InvalidError(f"check {check.spec.id}: {error}")
         _add_all(checks, {check.spec.id: check.spec}, check.service_id, content.file)
     return msgspec.structs.replace(known, services=services, checks=checks)
 
 
 def _add_all(checks: dict[str, LocalCheck], specs: Mapping[str, CheckSpec], service_id: str, file: str) -> None:
-    """Add checks of a file, in place of those with the same ids from requests. Raises:
-    ConflictError if a file has such a check."""
+    """Add a file's checks, replacing checks with the same ids that requests registered. Raises:
+    ConflictError if a file already defines one of them."""
     for key, spec in specs.items():
         if key in checks and checks[key].file:
             raise ConflictError(f"check id {key} is in use by {_owner(checks[key])} too")
@@ -307,7 +310,7 @@ def _add_all(checks: dict[str, LocalCheck], specs: Mapping[str, CheckSpec], serv
 
 
 def _content_of(known: Registrations, file: str) -> FileContent:
-    own = {key: one for key, one in known.services.items() if one.file == file}
+    own = {key: entry for key, entry in known.services.items() if entry.file == file}
     checks = [one for one in known.checks.values() if one.file == file]
     services = tuple(
         _with_checks(service, [one.spec for one in checks if one.service_id == key]) for key, service in own.items()
@@ -331,17 +334,18 @@ def with_named_checks(given: ServiceWithChecks) -> ServiceWithChecks:
 def apply_containers(
     known: Registrations, services: Sequence[ServiceWithChecks]
 ) -> tuple[Registrations, dict[str, str]]:
-    """Replace the services of all containers by these, which `with_named_checks` must have checked.
+    """Replace all container services with these, which must have passed through
+    `with_named_checks`.
 
-    A service that a file or a request has registered stays. Returns the new registrations, the same
-    object if nothing has changed, and why services were refused, by container.
+    Services from files or requests are kept. Returns the new registrations (the same object if
+    nothing changed) and the errors of rejected services by container.
     """
-    wanted = {one.definition.id for one in services}
+    wanted = {entry.definition.id for entry in services}
     gone = {key for key, one in known.services.items() if one.container and key not in wanted}
     kept = {key: one for key, one in known.services.items() if key not in gone}
     checks = {key: one for key, one in known.checks.items() if one.service_id not in gone}
     maintenance = {key: reason for key, reason in known.maintenance.items() if key not in gone}
-    faults: dict[str, str] = {}
+    errors: dict[str, str] = {}
     for one in services:
         key = one.definition.id
         service = LocalService(one.definition, later=one.later, container=one.container)
@@ -349,15 +353,15 @@ def apply_containers(
         before = kept.get(key)
         if before == service and own.items() <= checks.items():
             continue
-        if fault := _obstacle(key, before, own, checks, len(kept)):
-            faults[one.container] = fault
+        if error := _obstacle(key, before, own, checks, len(kept)):
+            errors[one.container] = error
             continue
         if before is not None:
             checks = {name: check for name, check in checks.items() if check.service_id != key}
         kept[key] = service
         checks |= own
     changed = Registrations(kept, checks, maintenance)
-    return known if changed == known else changed, faults
+    return known if changed == known else changed, errors
 
 
 def _obstacle(
@@ -371,44 +375,45 @@ def _obstacle(
     return f"check id {taken.spec.id} is in use by {_owner(taken)}" if taken else None
 
 
-# --- what all need ----------------------------------------------------------------------------------------------------
+# --- validation -------------------------------------------------------------------------------------------------------
 
 
 def _named(
     definition: ServiceDefinition, specs: tuple[CheckSpec, ...], later: Mapping[str, FieldValue], *, any_target: bool
 ) -> dict[str, CheckSpec]:
-    """Return the checks with ids and names, by id. Raises: InvalidError."""
-    fault = service_fault(definition) or host_fault(*hosts_of(definition))
-    fault = fault or details_fault(LaterFields("service", definition.id, dict(later)))
-    if fault is None and is_unspecified(definition.address):
-        fault = f"nobody can connect to the address {definition.address}; leave it out for the host's own"
-    fault = fault or value_fault(SERVICE, {**msgspec.structs.asdict(definition), **later})
-    if fault is not None:
-        raise InvalidError(f"service {definition.id or definition.name} can't be registered: {fault}")
+    """Validate a service, and return its checks by id, with default ids and names filled in.
+    Raises: InvalidError."""
+    error = service_fault(definition) or host_fault(*hosts_of(definition))
+    error = error or details_fault(LaterFields("service", definition.id, dict(later)))
+    if error is None and is_unspecified(definition.address):
+        error = f"{definition.address} is not a connectable address; omit it to use the node's address"
+    error = error or value_fault(SERVICE, {**msgspec.structs.asdict(definition), **later})
+    if error is not None:
+        raise InvalidError(f"service {definition.id or definition.name} can't be registered: {error}")
     if len(specs) > _MAX_CHECKS_PER_SERVICE:
         raise InvalidError(f"service {definition.id} has more than {_MAX_CHECKS_PER_SERVICE} checks")
     named: dict[str, CheckSpec] = {}
     for number, spec in enumerate(specs, start=1):
         standard = f"service:{definition.id}" + (f":{number}" if number > 1 else "")
         name = spec.name or f"Service '{definition.name}' check"
-        one = msgspec.structs.replace(spec, id=spec.id or standard, name=name)
-        if fault := _check_fault(one, any_target):
-            raise InvalidError(f"check {number} of service {definition.id}: {fault}")
-        if one.id in named:
-            raise InvalidError(f"service {definition.id} has two checks with the id {one.id}")
-        named[one.id] = one
+        check = msgspec.structs.replace(spec, id=spec.id or standard, name=name)
+        if error := _check_fault(check, any_target):
+            raise InvalidError(f"check {number} of service {definition.id}: {error}")
+        if check.id in named:
+            raise InvalidError(f"service {definition.id} has two checks with the id {check.id}")
+        named[check.id] = check
     return named
 
 
 def _check_fault(spec: CheckSpec, any_target: bool) -> str | None:
-    """Return what is wrong with a check, or None. With `any_target` it may have a target that can't
-    be reached, such as a URL without http://: Consul accepts such a check and shows it as
-    critical. Targets in our own files are checked when the files are read."""
-    target_fault = None if any_target else find_fault(spec)
-    id_fault = f"{spec.id} is the cluster's own check" if spec.id in RESERVED_CHECKS else None
+    """Return why a check is invalid, or None. `any_target` accepts an invalid target, such as a URL
+    without http://, as Consul does: the check is then critical. Targets in TOML files are validated
+    on load."""
+    target_error = None if any_target else find_fault(spec)
+    id_error = f"{spec.id} is reserved for the node check" if spec.id in RESERVED_CHECKS else None
     return (
-        target_fault
-        or id_fault
+        target_error
+        or id_error
         or name_fault("its id", spec.id, length=CHECK_ID_LENGTH)
         or text_fault("its name", spec.name, 512)
         or text_fault("its notes", spec.notes)
@@ -434,8 +439,8 @@ class _Saved(msgspec.Struct, frozen=True):
 
 
 def to_bytes(known: Registrations) -> bytes:
-    """Return what must survive a restart: everything except the content of files."""
-    by_service: dict[str, list[CheckSpec]] = {key: [] for key, one in known.services.items() if not one.file}
+    """Serialize the state that must survive a restart: everything that does not come from files."""
+    by_service: dict[str, list[CheckSpec]] = {key: [] for key, service in known.services.items() if not service.file}
     rest: list[LocalCheck] = []
     for check in known.checks.values():
         if not check.file and check.service_id in by_service:
@@ -448,14 +453,15 @@ def to_bytes(known: Registrations) -> bytes:
 
 
 def from_bytes(content: bytes) -> Registrations:
-    """Load what was saved, also if today's rules would refuse it. Raises: StorageError."""
+    """Load saved registrations, even if current validation would reject them. Raises:
+    StorageError."""
     try:
         saved = msgspec.json.decode(content, type=_Saved)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise StorageError(f"the agent's saved registrations can't be read: {error}") from error
     if saved.version > VERSION:
         raise StorageError("the agent's saved registrations were written by a newer version of coordd-agent")
-    checks = {spec.id: LocalCheck(spec, one.definition.id) for one in saved.services for spec in one.checks}
+    checks = {spec.id: LocalCheck(spec, entry.definition.id) for entry in saved.services for spec in entry.checks}
     checks |= {one.spec.id: one for one in saved.checks}
     return Registrations(
         {

@@ -1,7 +1,9 @@
-"""Registrator's labels, in the words of ours: SERVICE_NAME, SERVICE_9090_NAME, SERVICE_CHECK_HTTP.
+"""Translates Registrator's labels, such as SERVICE_NAME, SERVICE_9090_NAME and SERVICE_CHECK_HTTP,
+to coordd's.
 
-Unknown ones become metadata, as there. A check has one kind, the first that is given in the order
-of `_KINDS`. A script is a line for the shell, in which `$SERVICE_IP` and `$SERVICE_PORT` are replaced.
+As in Registrator, unknown labels become metadata. If several check kinds are set, the first in
+`_KINDS` wins. A script is a shell command in which `$SERVICE_IP` and `$SERVICE_PORT` are
+substituted.
 """
 
 import re
@@ -11,7 +13,7 @@ from collections.abc import Iterator, Mapping
 _LABEL = re.compile(r"SERVICE_(?:(\d{1,5})_)?(.+)")
 _FIELDS = ("id", "name", "tags", "port", "ignore")
 _CHECK = "registrator_check."
-"""What the names of its settings of a check begin with, until `with_check` replaces them."""
+"""Temporary prefix of check settings, until `with_check` translates them."""
 _KINDS = ("http", "https", "cmd", "script", "ttl", "tcp", "grpc")
 _RENAMED = {
     "http_method": "method",
@@ -24,7 +26,7 @@ _FLAGS = ("tls", "tls_skip_verify")
 
 
 def read(labels: Mapping[str, str]) -> Iterator[tuple[int, str, str]]:
-    """Yield the port, our name and the text of each label; the port is 0 for all ports."""
+    """Yield each label's port (0 for all ports), coordd name and value."""
     for label, text in labels.items():
         if (parts := _LABEL.fullmatch(label)) is None:
             continue
@@ -37,26 +39,27 @@ def read(labels: Mapping[str, str]) -> Iterator[tuple[int, str, str]]:
 
 
 def with_check(labels: Mapping[str, str], container: str, host: str, port: int) -> dict[str, str]:
-    """Return a service's labels with the check in our words. If our own labels have a check, that is used alone."""
-    given = {name.removeprefix(_CHECK): text for name, text in labels.items() if name.startswith(_CHECK) and text}
-    found = {name: text for name, text in labels.items() if not name.startswith(_CHECK)}
-    kind = next((one for one in _KINDS if one in given), "")
-    unknown = given.keys() - {*_KINDS, *_RENAMED, "interval", "timeout", *_FLAGS}
-    if any(name.startswith("check.") for name in found) or not (kind or unknown):
-        return found
-    check = {_RENAMED.get(name, name): text for name, text in given.items() if name not in _KINDS}
+    """Translate the Registrator check in a service's labels. A check defined by coordd labels takes
+    precedence."""
+    settings = {name.removeprefix(_CHECK): text for name, text in labels.items() if name.startswith(_CHECK) and text}
+    others = {name: text for name, text in labels.items() if not name.startswith(_CHECK)}
+    kind = next((candidate for candidate in _KINDS if candidate in settings), "")
+    unknown = settings.keys() - {*_KINDS, *_RENAMED, "interval", "timeout", *_FLAGS}
+    if any(name.startswith("check.") for name in others) or not (kind or unknown):
+        return others
+    check = {_RENAMED.get(name, name): text for name, text in settings.items() if name not in _KINDS}
     check |= {name: "true" for name in _FLAGS if name in check}
     match kind:
         case "https":
             at = f"[{host}]" if ":" in host else host
-            check["http"] = f"https://{at}:{port}{given[kind]}"
+            check["http"] = f"https://{at}:{port}{settings[kind]}"
         case "cmd":
-            check["script"] = shlex.join(["docker", "exec", container, "sh", "-c", given[kind]])
+            check["script"] = shlex.join(["docker", "exec", container, "sh", "-c", settings[kind]])
         case "script":
-            line = given[kind].replace("$SERVICE_IP", host).replace("$SERVICE_PORT", str(port))
+            line = settings[kind].replace("$SERVICE_IP", host).replace("$SERVICE_PORT", str(port))
             check["script"] = shlex.join(["sh", "-c", line])
         case "tcp" | "grpc":
             check[kind] = "true"
         case "http" | "ttl":
-            check[kind] = given[kind]
-    return found | {f"check.{name}": text for name, text in check.items()}
+            check[kind] = settings[kind]
+    return others | {f"check.{name}": text for name, text in check.items()}

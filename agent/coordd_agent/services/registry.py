@@ -1,9 +1,11 @@
-"""The status of each check on this host, together with what is registered (`registrations.py`). The
-agent alone decides about it; the catalog is a copy. No clock, no disk.
+"""The agent's local state: its registrations (`registrations.py`) and the status of each check.
 
-A check's result stays until the next one, even if the check is changed, is moved to another
-service, or the agent restarts. The status of a TTL check always has a deadline, even the initial
-one, and a restart does not extend it.
+This state is authoritative, and anti-entropy syncs it to the catalog. The module does no I/O and
+reads no clock.
+
+A check keeps its result until the next one, even if it is redefined or moved to another service, or
+the agent restarts. A TTL check's status always has a deadline, even the initial status, and a
+restart does not extend it.
 """
 
 import asyncio
@@ -37,7 +39,7 @@ class Result(msgspec.Struct, frozen=True):
     status: CheckStatus
     output: str
     expires_at: float = 0.0
-    """When the report of a TTL check expires, by the wall clock: monotonic time has no meaning after a restart."""
+    """Wall-clock expiry of a TTL report. Monotonic time is meaningless after a restart."""
 
 
 class _SavedResults(msgspec.Struct, frozen=True):
@@ -60,10 +62,10 @@ class Registry:
         on_result: Callable[[bool], None] = lambda urgent: None,
         inherited: Mapping[str, FieldValue] = {},
     ) -> None:
-        """`on_change` is called with the ids of checks that have a new status or output, or with an
-        empty set after a change of the registrations. `on_result` is called when `saved_results`
-        should be written again, with True if that is urgent. `inherited` has the later
-        fields for services that set none of them."""
+        """`on_change` gets the ids of checks whose status or output changed, or an empty set if the
+        registrations changed. `on_result` is called when `saved_results` needs to be persisted,
+        with True if that is urgent. `inherited` holds the extension fields for services that set
+        none of them."""
         self.registered = NO_REGISTRATIONS
         self.checks: dict[str, CheckState] = {}
         """The checks that the agent runs. Maintenance is not among them; see `catalog_checks`."""
@@ -71,9 +73,11 @@ class Registry:
         """The last report of each TTL check, or its initial status."""
         self._restored: dict[str, Result] = {}
         self._unsaved: dict[str, CheckState] | None = None
-        """The checks of the first `adopt` whose saved results may be lost. None until that is known."""
+        """Checks from the first `adopt` whose saved results may have been lost. None until
+        determined."""
         self._shown: dict[str, tuple[CheckState, CheckDefinition]] = {}
-        """What the catalog should show for each state: each change of a check needs that of all."""
+        """Each state's catalog form. It is cached because every change to one check needs all of
+        them."""
         self._adopted = asyncio.Event()
         self._refused = 0
         self._on_change = on_change
@@ -86,7 +90,7 @@ class Registry:
 
     def adopt(self, registered: Registrations) -> None:
         before, self.registered = self.registered.checks, registered
-        states = {key: one for key, one in self.checks.items() if key in registered.checks}
+        states = {key: state for key, state in self.checks.items() if key in registered.checks}
         for key, check in registered.checks.items():
             if before.get(key) is not check:
                 states[key] = self._state(key, check)
@@ -123,7 +127,7 @@ class Registry:
     # --- results ------------------------------------------------------------------------------------------------------
 
     def report(self, check_id: str, status: CheckStatus, output: str) -> None:
-        """Set the result of a check. It is ignored if the check was removed meanwhile."""
+        """Set a check's result. Does nothing if the check has been removed."""
         known = self.checks.get(check_id)
         if known is None:
             return
@@ -142,7 +146,7 @@ class Registry:
         if known is None:
             raise unknown_check(check_id)
         if not known.spec.ttl_ms:
-            raise InvalidError(f"check {check_id} is no TTL check: the agent finds out by itself")
+            raise InvalidError(f"check {check_id} is not a TTL check: only the agent sets its status")
         self.reports[check_id] = Result(status, output, wall_now + known.spec.ttl_ms / 1000)
         self._on_result(not known.known or status != known.status)
         self.report(check_id, status, output)
@@ -163,7 +167,7 @@ class Registry:
             self.reports[check_id] = msgspec.structs.replace(report, expires_at=0.0)
         self.report(check_id, "critical", output)
 
-    # --- over restarts ------------------------------------------------------------------------------------------------
+    # --- persistence - ------------------------------------------------------------------------------------------------
 
     def saved_results(self) -> bytes:
         results = {
@@ -185,14 +189,14 @@ class Registry:
         self.reports, pending = dict(saved.reports), frozenset(saved.pending or ())
         if saved.pending is not None:
             self._unsaved = {}
-        known = {key: one for key, one in (saved.results | saved.reports).items() if key not in pending}
+        known = {key: result for key, result in (saved.results | saved.reports).items() if key not in pending}
         self._restored = known | {
             key: _expired(one) for key, one in saved.reports.items() if one.expires_at <= wall_now
         }
 
     def take_last_results(self, shown: Mapping[str, CheckDefinition]) -> None:
-        """Take the catalog's results for checks whose saved results were lost. For a TTL check only
-        a critical one counts, because any other may have expired meanwhile."""
+        """Recover lost results from the catalog. A TTL check only recovers a critical result,
+        because any other may have expired."""
         unsaved, self._unsaved = self._unsaved or {}, {}
         for key, state in unsaved.items():
             last = shown.get(key)
@@ -207,9 +211,9 @@ class Registry:
     # --- for the catalog ----------------------------------------------------------------------------------------------
 
     def catalog_checks(self) -> dict[str, CheckDefinition]:
-        shown, self._shown = self._shown, {}
+        cached, self._shown = self._shown, {}
         for key, state in self.checks.items():
-            known = shown.get(key)
+            known = cached.get(key)
             self._shown[key] = known if known and known[0] is state else (state, catalog_check(key, state))
         checks = {key: check for key, (_, check) in self._shown.items()}
         for service_id, reason in self.registered.maintenance.items():
@@ -220,19 +224,21 @@ class Registry:
         return checks
 
     def report_refused(self, services: int) -> bool:
-        """Set how many services the catalog does not take. Returns whether that has changed."""
+        """Set how many services the catalog has rejected, and return whether the number changed."""
         changed, self._refused = services != self._refused, services
         return changed
 
     def later_fields(self) -> dict[str, dict[str, FieldValue]]:
         return {
-            key: one.later if self._inherited.keys() & one.later.keys() else {**self._inherited, **one.later}
-            for key, one in self.services.items()
+            key: service.later
+            if self._inherited.keys() & service.later.keys()
+            else {**self._inherited, **service.later}
+            for key, service in self.services.items()
         }
 
     def catalog_details(self) -> dict[str, str]:
-        """Return what the cluster's leader must know about checks while this agent is down:
-        Consul's `Definition` as JSON text, by the id of the check."""
+        """Return what the leader needs to know about checks while this agent is down: Consul's
+        `Definition` as JSON, by check id."""
         limits = {key: state.spec.deregister_critical_service_after_ms for key, state in self.checks.items()}
         return {
             key: f'{{"DeregisterCriticalServiceAfter":"{format_duration(limit * 10**6)}"}}'
@@ -269,7 +275,8 @@ def _refused_check(services: int) -> CheckDefinition:
 
 
 def maintenance_check(service_id: str, reason: str) -> CheckDefinition:
-    """Return the check that stands for maintenance. A `service_id` of "" stands for the whole host."""
+    """Return the check that represents maintenance mode. A `service_id` of "" means the whole
+    host."""
     if service_id:
         id_, name = SERVICE_MAINTENANCE + service_id, "Service Maintenance Mode"
     else:

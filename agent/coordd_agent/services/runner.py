@@ -1,5 +1,4 @@
-"""Runs the checks of this host, each in a task of its own. A module of `checks/` is loaded when the
-first check of one of its kinds starts."""
+"""Runs this host's checks, one task each. The modules in `checks/` are imported on first use."""
 
 import asyncio
 import logging
@@ -30,7 +29,7 @@ _MODULES = {
     "network": ("tcp", "udp"),
     "programs": ("script", "systemd"),
 }
-"""The modules of `checks/`, with the kinds of checks for which they have a function."""
+"""The modules in `checks/`, and the check kinds that each implements."""
 
 
 def probe_of(kind: Kind) -> Probe:
@@ -50,12 +49,13 @@ class CheckRunner:
         self._cluster = cluster
         self._node = node
         self._aliases: dict[str, asyncio.Event] = {}
-        """For each alias of something on this host, an event that is set when a check here changes."""
+        """For each alias check with a local target, an event that is set when any local check
+        changes."""
         self._tasks: dict[str, tuple[CheckState, asyncio.Task[None]]] = {}
         self._timers: dict[str, TtlTimer] = {}
 
     def follow(self, wall_now: float) -> None:
-        """Start and cancel tasks, after each change of the registrations."""
+        """Start and cancel tasks to match the registrations. Call this after they change."""
         wanted = self._registry.checks
         changed: set[str] = set()
         for check_id, (state, task) in list(self._tasks.items()):
@@ -97,15 +97,15 @@ class CheckRunner:
             return self._alias(check_id, spec)
 
         run = probe_of(kind)
-        # A host is not taken out of DNS with all its services because a check was not run. A single
-        # service is: it is not offered without its check.
+        # A host check that may not run passes, so that it does not remove all of the host's
+        # services from DNS. A service check fails, so that the service is not advertised unchecked.
         not_run = Outcome("critical" if state.service_id else "passing", SCRIPTS_OFF)
         effect = "keeps its service out of DNS" if state.service_id else "says nothing about this host"
         if kind.files_only and not self._may_run_scripts(check_id):
             log.warning("check %s is not run and %s: checks.scripts is %s", check_id, effect, self._settings.scripts)
 
         async def probe() -> Outcome:
-            # This is asked at each run, because a file may replace what a request had registered.
+            # Checked on every run, because a file may replace a request's registration.
             if kind.files_only and not self._may_run_scripts(check_id):
                 return not_run
             return await run(spec, self._network)

@@ -30,26 +30,26 @@ log = logging.getLogger(__name__)
 
 class Files(NamedTuple):
     contents: list[FileContent]
-    """The content of the readable files, in the order of their names."""
+    """The contents of the readable files, sorted by name."""
     faults: dict[str, str]
 
 
 def read_files(directory: Path | None) -> Files:
-    """Read all definitions in a folder. Raises: ConfigError if the folder can't be read."""
+    """Read all definitions in a directory. Raises: ConfigError if the directory can't be read."""
     return read_all(definition_files(directory))
 
 
 def definition_files(directory: Path | None) -> list[Path]:
-    """Return the paths of all definitions in a folder. Hidden files are left out, and those with
-    other endings, as editors and package managers leave them behind. Raises: ConfigError if the
-    folder can't be read."""
+    """Return the definition files in a directory. Hidden files and unknown extensions are skipped,
+    because editors and package managers leave those behind. Raises: ConfigError if the directory
+    can't be read."""
     try:
-        found = list(directory.iterdir()) if directory is not None else []
+        paths = list(directory.iterdir()) if directory is not None else []
     except OSError as error:
         raise ConfigError(
             f"services_dir {directory} can't be read: {(error.strerror or str(error)).lower()}"
         ) from error
-    return sorted(path for path in found if path.suffix.lower() in _READERS and not path.name.startswith("."))
+    return sorted(path for path in paths if path.suffix.lower() in _READERS and not path.name.startswith("."))
 
 
 def read_all(paths: Iterable[Path]) -> Files:
@@ -57,31 +57,31 @@ def read_all(paths: Iterable[Path]) -> Files:
     for path in paths:
         try:
             if not path.stat().st_size:
-                raise ConfigError("is empty, as after a save that failed; remove the file if its services are to go")
+                raise ConfigError("is empty, possibly after a failed save; to remove its services, delete the file")
             if (reader := _READERS.get(path.suffix.lower())) is None:
-                raise ConfigError(f"is no {', '.join(_READERS)} file")
+                raise ConfigError(f"has an unknown extension; expected {', '.join(_READERS)}")
             files.contents.append(reader(path))
         except (ConfigError, OSError) as error:
             files.faults[str(path)] = str(error).removeprefix(f"{path}: ")
     return files
 
 
-# --- our own form -----------------------------------------------------------------------------------------------------
+# --- TOML files - -----------------------------------------------------------------------------------------------------
 
 
 def _read_toml(path: Path) -> FileContent:
     content = load(ServicesFile, path)
-    checks = tuple(LocalCheck(spec_of(one)) for one in content.checks)
+    checks = tuple(LocalCheck(spec_of(check)) for check in content.checks)
     return FileContent(str(path), tuple(map(from_table, content.services)), checks)
 
 
 def from_table(table: ServiceTable) -> ServiceWithChecks:
     values = {field.name: getattr(table, field.name) for field in SERVICE if field.by_hand}
     definition, later = describe(values)
-    return ServiceWithChecks(definition, tuple(spec_of(one) for one in table.checks), later=later)
+    return ServiceWithChecks(definition, tuple(spec_of(check) for check in table.checks), later=later)
 
 
-# --- Consul's -----------------------------------------------------------------------------------------------------------
+# --- Consul's files ---------------------------------------------------------------------------------------------------
 
 _PARTS: Mapping[str, type[ConsulService | ConsulCheck]] = {
     "service": ConsulService,
@@ -108,31 +108,32 @@ def _read_hcl(path: Path) -> FileContent:
 
 
 def _definitions(path: Path, document: Any) -> FileContent:
-    """Convert a file with Consul's definitions. Other settings of Consul's agent in it are ignored, with a warning."""
+    """Convert a file of Consul definitions. Other Consul agent settings are ignored with a
+    warning."""
     if not isinstance(document, Mapping):
         raise ConfigError(f"{path}: must be an object with service, services, check or checks")
     parts = _folded(document)
     if "name" in parts and not parts.keys() & _PARTS:
-        raise ConfigError(f'{path}: a definition needs a name for what it is: {{"service": {{"name": …}}}}')
+        raise ConfigError(f'{path}: a definition must be wrapped in its type, as in {{"service": {{"name": …}}}}')
     if others := sorted(parts.keys() - _PARTS):
         log.warning("%s: only services and checks are read; not read are %s", path, ", ".join(others))
     services: list[ServiceWithChecks] = []
     checks: list[LocalCheck] = []
     for part, shape in _PARTS.items():
-        for place, one in _each(part, parts.get(part)):
+        for location, definition in _each(part, parts.get(part)):
             try:
-                given = convert(one, shape, aliases=IN_FILES, lists_of_one=True)
-                if isinstance(given, ConsulService) and given.kind in MESH_KINDS:
-                    log.warning("%s: %s is passed over: there is no service mesh for a %s", path, place, given.kind)
-                elif isinstance(given, ConsulService):
-                    services.append(_registrable(given))
+                parsed = convert(definition, shape, aliases=IN_FILES, lists_of_one=True)
+                if isinstance(parsed, ConsulService) and parsed.kind in MESH_KINDS:
+                    log.warning("%s: %s is passed over: there is no service mesh for a %s", path, location, parsed.kind)
+                elif isinstance(parsed, ConsulService):
+                    services.append(_registrable(parsed))
                 else:
-                    named = msgspec.structs.replace(given, name=given.name or given.id)
-                    checks.append(LocalCheck(to_check(named), given.service_id))
+                    named = msgspec.structs.replace(parsed, name=parsed.name or parsed.id)
+                    checks.append(LocalCheck(to_check(named), parsed.service_id))
             except JsonError as error:
-                raise ConfigError(f"{path}: {place}: {error.in_file}{_line(path, error.in_file)}") from error
+                raise ConfigError(f"{path}: {location}: {error.in_file}{_line(path, error.in_file)}") from error
             except InvalidError as error:
-                raise ConfigError(f"{path}: {place}: {error}") from error
+                raise ConfigError(f"{path}: {location}: {error}") from error
     return FileContent(str(path), tuple(services), tuple(checks))
 
 
@@ -142,28 +143,28 @@ def _line(path: Path, fault: str) -> str:
     key = re.sub(r"\[\d*\]|_", "", named[0].rpartition(".")[2]).lower() if named else ""
     written = re.compile(rf"(?<![a-z]){re.escape(key)}[:={{]")
     lines = read_text(path, "text").lower().split("\n")
-    found = [number for number, line in enumerate(lines, 1) if written.search(re.sub(r"[\"_\s]", "", line))]
-    return f" (line {found[0]})" if key and len(found) == 1 else ""
+    numbers = [number for number, line in enumerate(lines, 1) if written.search(re.sub(r"[\"_\s]", "", line))]
+    return f" (line {numbers[0]})" if key and len(numbers) == 1 else ""
 
 
 def _registrable(given: ConsulService) -> ServiceWithChecks:
-    """Raises: InvalidError."""
+    """Convert and validate a service. Raises: InvalidError."""
     service = to_service(given)
-    if fault := tagged_address_fault(service.definition):
-        raise InvalidError(fault)
+    if error := tagged_address_fault(service.definition):
+        raise InvalidError(error)
     return service
 
 
 def _each(part: str, value: Any) -> Iterator[tuple[str, Any]]:
-    """Yield the definitions in a field, with their places for error messages: one object or a list,
-    whatever its name is, as repeated blocks of HCL become a list."""
-    several = isinstance(value, list)
-    for number, one in enumerate(_as_list(value)):
-        yield f"{part}[{number}]" if several else part, _as_in_requests(one)
+    """Yield each definition in a field, with its location for error messages. Both singular and
+    plural fields accept an object or a list, because repeated HCL blocks become a list."""
+    is_list = isinstance(value, list)
+    for number, definition in enumerate(_as_list(value)):
+        yield f"{part}[{number}]" if is_list else part, _as_in_requests(definition)
 
 
 def _folded(document: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the object with names in lower case. Raises: ValueError if a name appears twice."""
+    """Lowercase the object's keys. Raises: ValueError for a duplicate key."""
     return collected((name.lower(), value) for name, value in document.items())
 
 
@@ -172,15 +173,15 @@ def _as_list(value: Any) -> list[Any]:
 
 
 def _as_in_requests(definition: Any) -> Any:
-    """Convert a definition to the form that requests have. In files, the checks of a service form
-    one list, with those under `checks` first, and a weight that is missing is 1."""
+    """Convert a file's definition to the form used in requests. In files, `checks` and `check`
+    merge into one list in that order, and missing weights default to 1."""
     if not isinstance(definition, Mapping):
         return definition
     fitted = _with_units(_folded(definition))
-    given = {key: fitted.pop(key) for key in ("check", "checks", "weights") if key in fitted}
-    if checks := _as_list(given.get("checks")) + _as_list(given.get("check")):
-        fitted["checks"] = [_with_units(_folded(one)) if isinstance(one, Mapping) else one for one in checks]
-    weights = given.get("weights")
+    special = {key: fitted.pop(key) for key in ("check", "checks", "weights") if key in fitted}
+    if checks := _as_list(special.get("checks")) + _as_list(special.get("check")):
+        fitted["checks"] = [_with_units(_folded(check)) if isinstance(check, Mapping) else check for check in checks]
+    weights = special.get("weights")
     if isinstance(weights, list) and len(weights) == 1:
         weights = weights[0]
     if isinstance(weights, Mapping):
@@ -189,8 +190,8 @@ def _as_in_requests(definition: Any) -> Any:
 
 
 def _with_units(check: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the object with units added to times. `ttl = 30` means seconds; numbers from a million
-    on are nanoseconds, as in requests."""
+    """Add units to bare durations. `ttl = 30` means seconds, but a million or more means
+    nanoseconds, as in requests."""
     return {
         key: f"{value}s" if key in _SPANS and type(value) in (int, float) and 0 < value < _MIN_NS else value
         for key, value in check.items()
@@ -199,5 +200,5 @@ def _with_units(check: Mapping[str, Any]) -> dict[str, Any]:
 
 _SPANS = ("interval", "timeout", "ttl", "deregister_critical_service_after", "deregistercriticalserviceafter")
 _MIN_NS = 10**6
-"""A millisecond. No check has shorter times."""
+"""One millisecond. No check uses a shorter duration."""
 _READERS: dict[str, Callable[[Path], FileContent]] = {".toml": _read_toml, ".json": _read_json, ".hcl": _read_hcl}

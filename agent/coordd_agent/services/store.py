@@ -1,4 +1,4 @@
-"""Writes small files that must not be lost, and locks the folder that contains them."""
+"""Durable writes of small files, and the lock on their directory."""
 
 import errno
 import fcntl
@@ -12,8 +12,8 @@ MAX_FILE_BYTES = 64 * 1024 * 1024
 
 
 class DirectoryLock:
-    """A lock on a folder, until `close` or the end of the process. Raises: InUseError if another
-    process holds it, StorageError if the folder can't be used."""
+    """An exclusive lock on a directory, held until `close` or process exit. Raises: InUseError if
+    another process holds it, StorageError if the directory is unusable."""
 
     def __init__(self, directory: Path) -> None:
         try:
@@ -21,12 +21,12 @@ class DirectoryLock:
             close_to_others(directory, AGENT)
             self._fd = os.open(directory / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         except OSError as error:
-            raise StorageError(f"data folder {directory} can't be used: {_reason(error)}") from error
+            raise StorageError(f"data directory {directory} can't be used: {_reason(error)}") from error
         try:
             fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
             os.close(self._fd)
-            raise InUseError(f"data folder {directory} belongs to another running agent") from error
+            raise InUseError(f"data directory {directory} belongs to another running agent") from error
 
     def close(self) -> None:
         os.close(self._fd)
@@ -47,18 +47,20 @@ def read_small(path: Path) -> bytes | None:
 
 
 def write_durably(path: Path, content: bytes) -> None:
-    """Replace the file: write a new one beside it, sync, rename, and sync the folder. So it has
-    either the old or the new content after a crash. This blocks, so the event loop must call it
-    in a thread. Raises: StorageError, DiskFullError; unless the last sync has failed, the old
-    content stays then."""
-    aside = path.with_name(path.name + ".new")
+    """Replace a file atomically: write a temporary file, fsync it, rename it, and fsync the
+    directory.
+
+    This blocks, so the event loop must call it in a thread. Raises: StorageError, DiskFullError.
+    The old content is then intact, unless the final fsync failed.
+    """
+    temporary = path.with_name(path.name + ".new")
     try:
-        fd = os.open(aside, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
+        fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
         with os.fdopen(fd, "wb") as file:
             file.write(content)
             file.flush()
             os.fsync(file.fileno())
-        os.replace(aside, path)
+        os.replace(temporary, path)
         directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
         try:
             os.fsync(directory)
@@ -66,7 +68,7 @@ def write_durably(path: Path, content: bytes) -> None:
             os.close(directory)
     except OSError as error:
         if error.errno in (errno.ENOSPC, errno.EDQUOT):
-            raise DiskFullError(f"{path} can't be written: {_reason(error)}; it is as it was") from error
+            raise DiskFullError(f"{path} can't be written: {_reason(error)}; the file is unchanged") from error
         raise StorageError(f"{path} can't be written: {_reason(error)}") from error
 
 
