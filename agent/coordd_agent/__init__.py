@@ -1,12 +1,11 @@
-"""coordd-agent runs on every host. It registers and checks the host's services, and answers DNS and
-HTTP requests of its programs.
+"""coordd-agent runs on every host. It registers and health-checks the host's services, and serves
+DNS and HTTP to local clients.
 
-- `services/` has the registrations and the results of checks, which the modules in `checks/`
-  produce.
-- `catalog/` copies them to the cluster's catalog.
-- `cluster/` reads from the cluster, and keeps what this host uses up to date.
-- `dns/`, `consul/` and `etcd/` answer programs; `requests/` and `access/` decide who answers, and who
-  may ask.
+- `services/` holds the registrations and the check results, which `checks/` produces.
+- `catalog/` syncs them to the cluster's catalog (anti-entropy).
+- `cluster/` reads from the cluster, and caches what this host uses.
+- `dns/`, `consul/` and `etcd/` are the APIs. `requests/` dispatches requests, and `access/`
+  authorizes them.
 
-`agent.py` creates all parts and connects them.
+`agent.py` wires all components together.
 """

@@ -1,6 +1,6 @@
-"""The agent: creates all parts and connects them, on one event loop and in one task group.
+"""Creates and wires the agent's components, which run on one event loop in one task group.
 
-agent = Agent(settings)    # opens the data folder, sockets and files
+agent = Agent(settings)    # opens the data directory, sockets and files
 await agent.run(stop)      # serves until `stop` is set
 """
 
@@ -77,23 +77,23 @@ LAG_S = 0.5
 _FIRST_HEARTBEAT_S = 2.0
 """How long the first heartbeat may wait for the catalog to be up to date."""
 _FIRST_ROUND_S = 5.0
-"""How long the socket, DNS and HTTP may wait at the start for the catalog to show this host's services as alive."""
+"""How long the APIs may wait at startup for the catalog to show this host's services as alive."""
 
 
 class _StopError(Exception):
-    """Ends the task group from inside."""
+    """Raised to cancel the task group from inside."""
 
 
 class Agent:
     def __init__(self, settings: AgentSettings, read: Callable[[], AgentSettings] | None = None) -> None:
-        """`read` returns the present settings. Raises: ConfigError, StorageError, InUseError."""
+        """`read` returns the current settings. Raises: ConfigError, StorageError, InUseError."""
         self._log = RecentLog()
         self._settings = settings
         self._tasks: asyncio.TaskGroup | None = None
         self._servers: tuple[ServerInfo, ...] = ()
         self._tokens = Tokens(settings)
         files = read_files(settings.services_dir)
-        self._dns_sockets = [bind(one) for one in (settings.dns.address, *settings.dns.more_addresses)]
+        self._dns_sockets = [bind(address) for address in (settings.dns.address, *settings.dns.more_addresses)]
         self._http_sockets = _http_sockets(settings.http)
         tls = settings.http.tls if settings.http is not None else TlsSettings()
         self._certificates = Certificates(tls) if tls.address else None
@@ -219,7 +219,8 @@ class Agent:
         self._local = LocalSocket(path, self._requests, self._metrics.info, relay, self._spawn)
 
     async def run(self, stop: asyncio.Event, ready: Callable[[], None] = lambda: None) -> None:
-        """Serve until `stop` is set or a task fails. `ready` is called when all is open."""
+        """Serve until `stop` is set or a task fails. `ready` is called once all listeners are
+        open."""
         self._control.close = stop.set
         try:
             async with asyncio.TaskGroup() as self._tasks:
@@ -233,8 +234,8 @@ class Agent:
             self._log.close()
 
     def reload(self) -> None:
-        """Read the configuration, token and service files again. The log names those with errors,
-        whose content stays."""
+        """Reload the configuration, token and service files. A file with errors is logged and keeps
+        its previous content."""
         self._start(self._control.reload_and_log())
 
     @property
@@ -263,9 +264,9 @@ class Agent:
         self._spawn(ContainerEngine(socket, self._registrar, self._local_requests.require_for_http).run())
         self._runner.follow(time.time())
         if self._registry.services:
-            # The last run of the agent has put this host into maintenance. Until the catalog shows
-            # it as alive, questions wait at the sockets. Otherwise they would be told that nothing
-            # is here.
+            # The agent's previous run put this host into maintenance mode. Until the catalog shows
+            # it as alive, requests queue at the sockets, because they would otherwise find no local
+            # services.
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_FIRST_ROUND_S):
                     pushed = await self._syncer.push(_FIRST_ROUND_S)
@@ -298,27 +299,27 @@ class Agent:
             ready()
             await stop.wait()
             log.info("stopping")
-            self._subscriptions.hold()  # what follows is for other hosts; programs on this one keep the last results
+            self._subscriptions.hold()  # the maintenance mode below is meant for other hosts; local clients keep the last results
             self._cache.hold()
             await self._syncer.end()
             self._runner.close()
         raise _StopError
 
     async def _found_alive(self, index: Index) -> None:
-        """Wait until the catalog shows the node alive, at this index or later. If the agent was
-        away for some seconds, its node counts as failed until then."""
+        """Wait until the catalog shows the node as alive, at this index or later. After a few
+        seconds of downtime, the node is marked as failed."""
         checks = self._client.subscribe(ListChecks(node=self._host.node.name))
         with contextlib.suppress(CoorddError):
             async with contextlib.aclosing(checks):
                 async for view in checks:
-                    found = view.value.checks if isinstance(view.value, Checks) else ()
+                    node_checks = view.value.checks if isinstance(view.value, Checks) else ()
                     if view.index >= index and ("serfHealth", "critical") not in {
-                        (one.check.id, one.check.status) for one in found
+                        (info.check.id, info.check.status) for info in node_checks
                     }:
                         return
 
     async def _take_part(self) -> None:
-        """Register this node. If it joins with a join token, it gets a token of its own first."""
+        """Register this node. An agent with a join token first obtains its own token."""
         if self._settings.join_token_file is not None and self._settings.token_file is None:
             enrolment = Enrolment(
                 self._host.node.name,
@@ -347,7 +348,8 @@ class Agent:
         await self._heartbeats.run()
 
     async def _keep_enrolled(self, enrolment: Enrolment) -> None:
-        """Get a token for this agent, and a new one if the cluster refuses it, as after a restore without it."""
+        """Obtain a token for this agent, and again whenever the cluster rejects it, such as after a
+        restore from an older backup."""
         while True:
             await enrolment.run()
             self._permissions.refused.clear()
@@ -401,18 +403,18 @@ class Agent:
         dns = self._settings.dns
         domains, datacenter = dns.domains, dns.datacenter
 
-        def present() -> frozenset[str]:
+        def current_names() -> frozenset[str]:
             node = self._host.node
             names = names_of_node(node.name, node.node_id, node.address, domains, datacenter)
             return names | tls.names if tls is not None else names
 
-        return Browsers((*settings.hosts, self._host.node.name, socket.gethostname()), present)
+        return Browsers((*settings.hosts, self._host.node.name, socket.gethostname()), current_names)
 
     def _reload_certificates(self) -> None:
-        """Raises: ConfigError."""
-        for one in (self._certificates, self._etcd_certificates):
-            if one is not None:
-                one.reload(self._settings_file.tls)
+        """Reload the TLS certificates. Raises: ConfigError."""
+        for certificates in (self._certificates, self._etcd_certificates):
+            if certificates is not None:
+                certificates.reload(self._settings_file.tls)
 
     def _etcd_server(self, listener: socket.socket) -> HttpServer:
         from coordd_agent.etcd.connection.server import (
@@ -440,7 +442,8 @@ class Agent:
         return self._tasks.create_task(work)
 
     def _spawn(self, work: Coroutine[None, None, None]) -> "asyncio.Task[None]":
-        """Start a task for a request or for data from outside. An error in it is logged."""
+        """Start a task that handles a request or external data. Its exceptions are logged instead
+        of stopping the agent."""
         task = self._start(contained(work))
         task.add_done_callback(lambda _: work.close())  # it may have been cancelled before it began
         return task
@@ -469,7 +472,8 @@ class Agent:
             self._servers = reply.servers
 
     async def _follow_acl(self) -> None:
-        """Discard cached permissions when a token, role or policy changes. That needs no permission."""
+        """Discard cached permissions when a token, role or policy changes. This subscription needs
+        no permission."""
         backoff = Backoff(0.5, _LIST_SERVERS_S)
         while True:
             with contextlib.suppress(CoorddError):
@@ -480,21 +484,21 @@ class Agent:
                             self._last_known.changed()
                         backoff.reset()
                         self._authorizers.forget()
-                        # The server that is asked next may not know of the change yet.
+                        # The next server to be queried may not have applied the change yet.
                         asyncio.get_running_loop().call_later(LAG_S, self._authorizers.forget)
                         self._permissions.look_soon()
                         await self._show_servers()
             await asyncio.sleep(backoff.next_with_jitter())
 
     async def _show_servers(self) -> None:
-        """Show in DNS, as instances of `consul`, the servers that its token may see."""
+        """Publish the servers that the DNS token may see as instances of `consul` in DNS."""
         try:
             authorizer = await self._authorizers.of(self._dns_token)
         except CoorddError:
             return
-        shown = tuple(one for one in self._servers if may_see_server(authorizer, server_name(one.id)))
-        if shown != self._cache.server_list:
-            self._cache.server_list = shown
+        visible = tuple(server for server in self._servers if may_see_server(authorizer, server_name(server.id)))
+        if visible != self._cache.server_list:
+            self._cache.server_list = visible
             self._resolver.forget_answers()
 
     def _with_own_state(self, query: AnyQuery, cached: QueryResult) -> QueryResult:
@@ -504,7 +508,8 @@ class Agent:
         self._resolver.forget_answers()
 
     def _dns_trusted(self) -> bool:
-        """Return whether rows that are hidden from DNS are hidden on purpose."""
+        """Return whether results hidden from DNS are hidden deliberately, and not by an invalid
+        token."""
         return self._tokens.dns is not None or self._permissions.trusted()
 
     async def _sweep(self) -> None:
@@ -535,7 +540,7 @@ class Agent:
         return self._host.node
 
     def _follow_address(self) -> bool:
-        return self._host.follow(self._client.connected, [one.client_address for one in self._servers])
+        return self._host.follow(self._client.connected, [server.client_address for server in self._servers])
 
     def _contact(self, at: float) -> None:
         if self._servers and self._follow_address():
@@ -556,14 +561,14 @@ class Agent:
 
 
 def _http_sockets(settings: HttpSettings | None) -> list[socket.socket]:
-    """Raises: InUseError if the configuration names the address."""
-    given = settings or HttpSettings()
+    """Bind the HTTP listeners. Raises: InUseError, but only if [http] is configured explicitly."""
+    effective = settings or HttpSettings()
     try:
-        return [bind_http(one) for one in (given.address, *given.more_addresses) if one]
+        return [bind_http(address) for address in (effective.address, *effective.more_addresses) if address]
     except InUseError as error:
         if settings is not None:
             raise
-        # The configuration may be older than the HTTP API, and the port may belong to a Consul
-        # agent on this host.
+        # The configuration may predate the HTTP API, and a Consul agent on this host may own the
+        # port.
         log.warning("no HTTP API: %s; the table [http] of the configuration can give another address", error)
         return []

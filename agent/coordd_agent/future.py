@@ -1,7 +1,7 @@
-"""A result that is not there yet, for which several callers may wait.
+"""A lightweight future that several callers can share.
 
-In contrast to an asyncio future it calls them at once, and not in the next turn of the event loop,
-and nobody can cancel it for the others.
+Unlike an asyncio future, it runs callbacks synchronously instead of in the next loop iteration, and
+no caller can cancel it for the others.
 """
 
 import asyncio
@@ -30,14 +30,14 @@ class Future(Generic[T]):
     def come(self, result: T) -> None:
         self.here, self._result = True, result
         waiting, self._waiting = self._waiting, []
-        for use in waiting:
+        for callback in waiting:
             try:
-                use(result)
-            except Exception as error:  # the others must get it all the same
+                callback(result)
+            except Exception as error:  # the remaining callbacks must still run
                 answerable(error)
 
     def future(self) -> "asyncio.Future[T]":
-        """Return a future of this result for one caller, who may cancel it."""
-        mine: asyncio.Future[T] = asyncio.get_running_loop().create_future()
-        self.then(lambda result: None if mine.done() else mine.set_result(result))
-        return mine
+        """Return an asyncio future for one caller, which may cancel it."""
+        future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        self.then(lambda result: None if future.done() else future.set_result(result))
+        return future

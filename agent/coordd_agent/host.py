@@ -1,4 +1,4 @@
-"""Describes this host's memory, processors and disks, for `/v1/agent/host`."""
+"""Describes this host's memory, CPUs and disks, for `/v1/agent/host`."""
 
 import platform
 import socket

@@ -1,4 +1,4 @@
-"""The figures that `coordctl info` shows for an agent. agent/DESIGN.md explains their names."""
+"""The metrics that `coordctl info` shows for an agent. agent/DESIGN.md explains their names."""
 
 import os
 import time
@@ -27,7 +27,7 @@ from coordd_agent.settings import DnsSettings
 
 _MAX_VIEWS_SHOWN = 50
 VERSION = version()
-"""Version of the running code. Another one may have been installed meanwhile."""
+"""Version of the running code, which may differ from the installed one after an upgrade."""
 
 
 @dataclass
@@ -47,14 +47,14 @@ class Metrics:
     http_servers: list[Sized] = field(default_factory=list)
     certificates: Certificates | None = None
     enrolment: Enrolment | None = None
-    """The search for a token, if this agent joins with a join token."""
+    """Set if this agent obtains its token with a join token."""
     is_etcd_ready: Callable[[], bool] | None = None
     """None if etcd's API is off."""
     started_at: float = field(default_factory=time.monotonic)
 
     @property
     def dns_address(self) -> str:
-        """The first address at which DNS is answered, or "" before that."""
+        """The first DNS listener's address, or "" until it is open."""
         return self.dns_servers[0].address if self.dns_servers else ""
 
     @property
@@ -118,7 +118,7 @@ class Metrics:
             "dns_dropped": counters.dropped,
             "dns_passed_on": counters.passed_on,
             "dns_failed": counters.failed,
-            "dns_tcp_connections": sum(one.tcp_connections for one in self.dns_servers),
+            "dns_tcp_connections": sum(server.tcp_connections for server in self.dns_servers),
             "packed_entries": sum(map(len, packed)),
             "packed_bytes": sum(each.bytes for each in packed),
         }
@@ -147,8 +147,8 @@ def view_ages(ages: Mapping[AnyQuery, float]) -> Iterator[tuple[str, int]]:
 
 def _name(query: AnyQuery) -> str:
     match query:
-        case RemoteQuery(datacenter=datacenter, query=asked):
-            return f"{datacenter}.{_name(asked)}"
+        case RemoteQuery(datacenter=datacenter, query=inner):
+            return f"{datacenter}.{_name(inner)}"
         case ServiceHealth(service=service):
             return f"service.{service}"
         case NodeCatalog(node=node):

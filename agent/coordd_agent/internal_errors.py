@@ -12,7 +12,7 @@ FAULTS = Faults("agent", lambda facts: log.error("request failed", extra={"facts
 
 
 def answerable(error: Exception) -> CoorddError:
-    """Return the error to answer a request with that has raised this exception."""
+    """Convert an exception to the error to send to the client. Unexpected exceptions are logged."""
     return error if isinstance(error, CoorddError) else FAULTS.answer(error)
 
 

@@ -51,7 +51,7 @@ record_refusal = REFUSALS.record
 
 
 class Quota(Places):
-    """`Places` whose refusals are recorded under the name `limit`."""
+    """A `Quota` whose rejections are logged and counted under the name `limit`."""
 
     def __init__(self, limit: str, maximum: int, what: str, trusts: Callable[[Any], bool] = lambda name: False) -> None:
         super().__init__(maximum, what, trusts)

@@ -21,7 +21,7 @@ LEVELS = {
 MAX_LINES = 512
 """How many lines are kept. A slow reader misses some."""
 MAX_CHARACTERS = 256 * 1024
-"""Size of one answer, not counting its last line."""
+"""Maximum size of one response, excluding its last line."""
 _NAMES = {"WARNING": "WARN", "CRITICAL": "ERROR"}
 
 
@@ -38,10 +38,10 @@ class _Line(NamedTuple):
         name = logging.getLevelName(self.level)
         level = _NAMES.get(name, name)
         if as_json:
-            said = {"@level": level.lower(), "@message": self.message, "@module": self.module, "@timestamp": at}
-            return json.dumps({**said, **self.facts}, default=str)
-        shown = "".join(f" {name}={value}" for name, value in self.facts.items())
-        return f"{at} [{level}]".ljust(33) + f"{self.module}: {self.message}{':' if shown else ''}{shown}"
+            fields = {"@level": level.lower(), "@message": self.message, "@module": self.module, "@timestamp": at}
+            return json.dumps({**fields, **self.facts}, default=str)
+        suffix = "".join(f" {name}={value}" for name, value in self.facts.items())
+        return f"{at} [{level}]".ljust(33) + f"{self.module}: {self.message}{':' if suffix else ''}{suffix}"
 
 
 class RecentLog(logging.Handler):
@@ -73,9 +73,8 @@ class RecentLog(logging.Handler):
         self._changed = asyncio.Event()
 
     async def read(self, after: int, level: int, as_json: bool) -> tuple[int, list[str]]:
-        """Wait for lines after the number `after`, and return them with the number to continue
-        from. A number that was not reached yet comes from an earlier run of the agent: then all
-        are returned."""
+        """Wait for lines after line number `after`, and return the number to continue from and the
+        lines. A number in the future comes from an earlier agent run, and returns all lines."""
         after = after if after <= self.last else 0
         while True:
             lines, size = [], 0
@@ -93,7 +92,8 @@ class RecentLog(logging.Handler):
 
 
 async def watch_log(log: RecentLog, level: int, as_json: bool) -> AsyncGenerator[bytes]:
-    """Yield each line from now on, until closed. The first item is empty: watching has begun."""
+    """Yield new log lines until closed. The first item is empty, and signals that the watch has
+    started."""
     after = log.last
     yield b""
     while True:

@@ -1,11 +1,11 @@
 """The command `coordd-agent --config FILE`.
 
-Its exit code is 0 after a clean end, 2 for an error in the configuration, 3 for one of the data
-folder, 4 if an address or the folder is in use, and 1 otherwise. Variables such as
+The exit code is 0 after a clean shutdown, 2 for a configuration error, 3 for a data directory
+error, 4 if an address or the directory is in use, and 1 otherwise. Variables such as
 COORDD_AGENT_ADDRESS override the file, and can replace it (`coordd.settings.environment`).
 
-SIGTERM and SIGINT shut the agent down; the second such signal ends it at once. SIGHUP reads
-configuration, token and service files again.
+SIGTERM and SIGINT shut the agent down gracefully; a second one kills it. SIGHUP reloads the
+configuration, token and service files.
 """
 
 import argparse
@@ -32,37 +32,35 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 _SWITCH_S = 0.0005
-"""How long a helper thread may hold the interpreter while the event loop waits for it."""
+"""How long a helper thread may hold the GIL while the event loop waits for it."""
 _EXIT_CODES: tuple[tuple[type[CoorddError], int], ...] = ((ConfigError, 2), (StorageError, 3), (InUseError, 4))
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    begin(signal.SIGHUP)  # before the agent's modules are loaded, which takes long enough for a log to be rotated
-    parser = argparse.ArgumentParser(prog="coordd-agent", description="The agent of one host.")
+    begin(signal.SIGHUP)  # before the slow imports, during which log rotation might send SIGHUP
+    parser = argparse.ArgumentParser(prog="coordd-agent", description="The coordd agent, which runs on every host.")
     parser.add_argument("--version", action=ShowVersion)
-    given = parser.add_mutually_exclusive_group()
-    given.add_argument(
+    source = parser.add_mutually_exclusive_group()
+    source.add_argument(
         "--config",
         type=Path,
         metavar="FILE",
-        help=f"see configs/agent.toml; variables such as {AGENT}ADDRESS win over it",
+        help=f"configuration file (see configs/agent.toml); variables such as {AGENT}ADDRESS override it",
     )
-    given.add_argument(
+    source.add_argument(
         "--check-definitions",
         type=Path,
         metavar="PATH",
-        help="say what is wrong with a file or folder of services, and end",
+        help="validate a file or directory of service definitions, and exit",
     )
     parser.add_argument(
-        "--check", action="store_true", help="say what is wrong with the configuration and all its files, and end"
+        "--check", action="store_true", help="validate the configuration and the files it refers to, and exit"
     )
-    parser.add_argument("--no-files", action="store_true", help="with --check: the settings alone, as on another host")
-    parser.add_argument(
-        "--log-format", choices=("text", "json"), default="text", help="how log lines look; text if left out"
-    )
+    parser.add_argument("--no-files", action="store_true", help="with --check: skip the files, e.g. for another host")
+    parser.add_argument("--log-format", choices=("text", "json"), default="text", help="log format (default: text)")
     options = parser.parse_args(arguments)
     if options.config is None and options.check_definitions is None and not is_given(AGENT):
-        parser.error(f"--config FILE is needed, unless variables such as {AGENT}ADDRESS have the settings")
+        parser.error(f"--config FILE is required, unless variables such as {AGENT}ADDRESS provide the settings")
     if options.check or options.check_definitions:
         return _check(options.config, options.check_definitions, with_files=not options.no_files)
     from coordd_agent.settings import AgentSettings
@@ -70,8 +68,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
     write_in_background()
     open_log(options.log_format)
-    for fault in unknown_variables(AgentSettings, AGENT):
-        log.warning("%s", fault)
+    for warning in unknown_variables(AgentSettings, AGENT):
+        log.warning("%s", warning)
     _, descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (descriptors, descriptors))  # one for each connection
     sys.setswitchinterval(_SWITCH_S)
@@ -94,12 +92,12 @@ def _check(config: Path | None, definitions: Path | None, *, with_files: bool) -
     from coordd_agent.settings_file import faults_in_configuration, faults_in_definitions
 
     if definitions is None:
-        for doubt in unknown_variables(AgentSettings, AGENT):
-            sys.stderr.write(f"note: {doubt}\n")
-    faults = faults_in_configuration(config, with_files) if definitions is None else faults_in_definitions(definitions)
-    for fault in faults:
-        sys.stderr.write(f"coordd-agent: {fault}\n")
-    return 2 if faults else 0
+        for warning in unknown_variables(AgentSettings, AGENT):
+            sys.stderr.write(f"note: {warning}\n")
+    errors = faults_in_configuration(config, with_files) if definitions is None else faults_in_definitions(definitions)
+    for error in errors:
+        sys.stderr.write(f"coordd-agent: {error}\n")
+    return 2 if errors else 0
 
 
 def _fail(error: BaseException) -> int:
@@ -114,16 +112,16 @@ async def _run(read: Callable[[], "AgentSettings"], manager: ServiceManager) -> 
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
 
-    def end() -> None:
+    def shut_down() -> None:
         if stop.is_set():
-            # Whoever asks twice does not want to wait for the disk either.
+            # A second signal means: exit now, without waiting for the disk.
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
             signal.raise_signal(signal.SIGTERM)
         manager.stopping()
         stop.set()
 
     for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, end)
+        loop.add_signal_handler(number, shut_down)
     loop.add_signal_handler(signal.SIGHUP, agent.reload)
     collect_seldom()
     feeding = loop.create_task(_feed_watchdog(manager))
@@ -134,7 +132,8 @@ async def _run(read: Callable[[], "AgentSettings"], manager: ServiceManager) -> 
 
 
 async def _feed_watchdog(manager: ServiceManager) -> None:
-    """Tell the service manager that the agent is alive. This runs on the main event loop, so it stops if that hangs."""
+    """Send watchdog keepalives. This runs on the main event loop, so they stop if the loop
+    hangs."""
     while manager.interval:
         manager.alive()
         await asyncio.sleep(manager.interval)

@@ -1,5 +1,5 @@
-"""Reads the agent's configuration: at the start, for `--check`, and again while it runs. Then settings
-of DNS and the certificates of HTTPS are used at once, others after a restart."""
+"""Loads the agent's configuration at startup, for `--check` and on reload. A reload applies DNS
+settings and HTTPS certificates immediately. Other settings need a restart."""
 
 import dataclasses
 import logging
@@ -22,7 +22,7 @@ from coordd_agent.settings import AgentSettings, TlsSettings
 log = logging.getLogger(__name__)
 
 KEPT = ("address", "datacenter", "domain", "token_file")
-"""Settings of DNS that need a restart, because other parts of the agent use them too."""
+"""DNS settings that need a restart, because other components use them too."""
 _FILES = ("http.tls.cert_file", "http.tls.key_file", "http.tls.client_ca_file")
 
 
@@ -32,7 +32,7 @@ def read_settings(file: Path | None) -> AgentSettings:
 
 
 def require_startable(settings: AgentSettings) -> None:
-    """Raises: ConfigError or StorageError if the agent would not start with these settings."""
+    """Raise ConfigError or StorageError if the agent would not start with these settings."""
     Tokens(settings)
     definition_files(settings.services_dir)
     if settings.http is not None and settings.http.tls.address:
@@ -41,8 +41,8 @@ def require_startable(settings: AgentSettings) -> None:
 
 
 def faults_in_configuration(file: Path | None, with_files: bool = True) -> list[str]:
-    """Return the errors in a configuration and in its service definitions, each with the file or
-    variable. Without `with_files` only the settings are judged."""
+    """Return the errors in a configuration and its service definitions, each naming its file or
+    variable. Without `with_files`, only the settings are validated."""
     try:
         settings = read_settings(file)
         if not with_files:
@@ -54,20 +54,20 @@ def faults_in_configuration(file: Path | None, with_files: bool = True) -> list[
 
 
 def faults_in_definitions(place: Path | None) -> list[str]:
-    """Return the errors in a file or folder of service definitions."""
+    """Return the errors in a file or directory of service definitions."""
     try:
         files = read_all([place] if place is not None and is_file(place) else definition_files(place))
     except ConfigError as error:
         return [str(error)]
     _, refused = apply_files(NO_REGISTRATIONS, files.contents, files.faults)
-    return [f"{file}: {fault}" for file, fault in sorted({**files.faults, **refused}.items())]
+    return [f"{file}: {reason}" for file, reason in sorted({**files.faults, **refused}.items())]
 
 
 class SettingsFile:
     def __init__(
         self, started: AgentSettings, read: Callable[[], AgentSettings], node: str, resolver: Resolver
     ) -> None:
-        """`read` returns the present settings, or raises ConfigError."""
+        """`read` returns the current settings, or raises ConfigError."""
         self._started = started
         self._last = started
         self._read = read
@@ -76,13 +76,13 @@ class SettingsFile:
 
     @property
     def tls(self) -> TlsSettings | None:
-        """The settings of HTTPS as last read, or None if the file no longer has any."""
+        """The HTTPS settings as last read, or None if the file no longer has any."""
         http = self._last.http
         return http.tls if http is not None and http.tls.address else None
 
     def use(self) -> None:
-        """Read the file and use its settings. Raises: ConfigError or StorageError if the agent
-        would not start with it; nothing has changed then."""
+        """Reread the file and apply its settings. Raises: ConfigError or StorageError if the agent
+        would not start with it, in which case nothing has changed."""
         new = self._read()
         if new != self._started:
             require_startable(new)

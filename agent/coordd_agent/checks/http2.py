@@ -1,11 +1,10 @@
-"""The gRPC check and the HTTP/2 ping.
+"""The gRPC and HTTP/2 ping checks.
 
-The library h2 refuses everything after a frame GOAWAY, but a server that is about to close a
-connection still answers the requests that it has accepted before. So `events` removes that frame
-and handles it itself.
+h2 rejects all frames after GOAWAY, but a server that is closing a connection still responds to the
+requests it has accepted. So `events` intercepts that frame and handles it itself.
 
-The messages of gRPC's health service have one field each, and are encoded and decoded here. The
-library grpcio would add 30 MB, and resolves names and manages threads in its own way.
+The gRPC health messages have one field each, and are encoded by hand. grpcio would add 30 MB, and
+brings its own name resolution and threads.
 """
 
 from collections.abc import AsyncIterator
@@ -43,23 +42,23 @@ async def h2ping(spec: CheckSpec, network: Network) -> Outcome:
 
 class _Http2Response(NamedTuple):
     headers: dict[str, str]
-    """The headers, including those that follow the data."""
+    """The headers and trailers."""
     data: bytes
 
 
 async def grpc(spec: CheckSpec, network: Network) -> Outcome:
-    """Ask the server's standard health service, which must answer SERVING."""
+    """Call the standard gRPC health service, which must report SERVING."""
     target, _, service = spec.grpc.partition("/")
     async with network.connect_to(target, spec, _ALPN) as stream:
-        answer = await _call(stream, target, "https" if spec.tls else "http", service)
-    if answer.headers.get(":status") != "200":
-        return Outcome("critical", f"gRPC check {spec.grpc}: HTTP status {answer.headers.get(':status')}")
-    code = answer.headers.get("grpc-status", "2")
+        response = await _call(stream, target, "https" if spec.tls else "http", service)
+    if response.headers.get(":status") != "200":
+        return Outcome("critical", f"gRPC check {spec.grpc}: HTTP status {response.headers.get(':status')}")
+    code = response.headers.get("grpc-status", "2")
     if code != "0":
-        reason = unquote(answer.headers.get("grpc-message", ""))
+        reason = unquote(response.headers.get("grpc-message", ""))
         text = f"gRPC check {spec.grpc}: rpc error: code = {_CODES.get(code, code)} desc = {reason}"
         return Outcome("critical", text)
-    status = _status(answer.data)
+    status = _status(response.data)
     if status == SERVING:
         return Outcome("passing", f"gRPC check {spec.grpc}: success")
     return Outcome("critical", f"gRPC check {spec.grpc}: {STATUSES[status] if status < len(STATUSES) else status}")
@@ -95,7 +94,7 @@ async def _call(stream: Stream, authority: str, scheme: str, service: str) -> _H
 
 
 def _framed(message: bytes) -> bytes:
-    """Return the message with gRPC's prefix: not compressed, and its length."""
+    """Add gRPC's length prefix to an uncompressed message."""
     return b"\0" + len(message).to_bytes(4, "big") + message
 
 
@@ -127,17 +126,17 @@ def _open_http2() -> H2Connection:
 
 
 async def events(connection: H2Connection, stream: Stream, call: int = 0) -> AsyncIterator[Event]:
-    """Send what is waiting, and yield the events that arrive. `call` is the HTTP/2 stream on which
-    an answer is expected, or 0 for none. Raises: OSError, h2.exceptions.H2Error."""
-    waiting, closed = b"", "the connection was closed"
+    """Send pending data, and yield incoming events. `call` is the HTTP/2 stream on which a response
+    is expected, or 0. Raises: OSError, h2.exceptions.H2Error."""
+    buffer, closed = b"", "the connection was closed"
     while True:
         stream.writer.write(connection.data_to_send())
         received = await stream.reader.read(65536)
         if not received:
             raise ConnectionError(closed)
-        waiting += received
-        while len(waiting) >= (size := _size_of_first(waiting)):
-            frame, waiting = waiting[:size], waiting[size:]
+        buffer += received
+        while len(buffer) >= (size := _size_of_first(buffer)):
+            frame, buffer = buffer[:size], buffer[size:]
             if frame[3] != _GOAWAY:
                 for event in connection.receive_data(frame):
                     yield event

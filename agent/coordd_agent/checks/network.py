@@ -1,9 +1,9 @@
-"""Connections for health checks: resolving names, trying each address, and TLS. Here are also the TCP
-and the UDP check, which need no more than that.
+"""Connections for health checks (name resolution, address fallback, TLS), and the TCP and UDP
+checks.
 
-A check must never delay another one. So `Threads` resolves names, and this module connects the
-sockets itself: uvloop's `create_connection` resolves every address, even a numeric one, on four
-threads that all callers share.
+A check must never delay another one. uvloop's `create_connection` resolves every address, even a
+numeric one, on a shared pool of four threads. So this module resolves names with `Threads` and
+connects the sockets itself.
 """
 
 import asyncio
@@ -30,19 +30,20 @@ _MAX_LOOKUPS = 256
 _MAX_THREADS = 32
 _MAX_LINE_BYTES = 256 * 1024
 _DAY_S = 24 * 3600
-_HOLD_IPV4 = [ipaddress.IPv6Network(one) for one in ("::ffff:0:0/96", "::/96", "64:ff9b::/96")]
+_HOLD_IPV4 = [ipaddress.IPv6Network(cidr) for cidr in ("::ffff:0:0/96", "::/96", "64:ff9b::/96")]
 """IPv6 networks whose addresses end with an IPv4 address (RFC 4291, RFC 6052)."""
 _MAX_CA_BYTES = 4 * 1024 * 1024
 _REFUSED_WITHIN_S = 1.0
-"""Longest wait for an answer over UDP. A refusal comes at once."""
+"""How long to wait for a UDP response. A closed port is reported immediately."""
 
 
 class Threads:
-    """System calls that may hang, each on a thread of its own: resolving a name while the name server
-    does not answer, or asking for the free space on a network disk that is gone.
+    """Runs system calls that may hang, one thread each. Examples are name resolution with an
+    unresponsive name server, and statvfs on a dead network mount.
 
-    A call that hangs delays only those who wait for the same call. The threads are daemon
-    threads, so the agent can stop without waiting for them."""
+    A hanging call only delays callers of the same call. The threads are daemons, so they don't
+    delay shutdown.
+    """
 
     def __init__(self, maximum: int) -> None:
         self._maximum = maximum
@@ -82,7 +83,7 @@ class Threads:
 
 def _raiser(error: Exception) -> Callable[[], Any]:
     """Return a function that raises the error. With `set_exception`, asyncio would log the error if
-    nobody waits for it any more, because the check has timed out."""
+    the check has timed out and never retrieves it."""
 
     def fail() -> Any:
         raise error
@@ -119,20 +120,20 @@ class Network:
         try:
             return numeric(host, port)
         except OSError:
-            found = await self._lookups.call(socket.getaddrinfo, host, port, 0, socket.SOCK_STREAM)
-            return [Address(family, to) for family, _, _, _, to in found]
+            results = await self._lookups.call(socket.getaddrinfo, host, port, 0, socket.SOCK_STREAM)
+            return [Address(family, to) for family, _, _, _, to in results]
 
     @contextlib.asynccontextmanager
     async def connect(
         self, host: str, port: int, spec: CheckSpec, *, tls: bool, public_only: bool = False, alpn: str = ""
     ) -> AsyncIterator[Stream]:
-        """Connect to the first address that accepts a connection. With `public_only`, link-local
-        addresses are refused. The connection is aborted at the end: waiting for the other side
-        to close it would count as time of the check. Raises: OSError."""
-        found = await self.addresses(host, port)
+        """Connect to the first address that accepts. `public_only` rejects link-local addresses. On
+        exit the connection is aborted, because a graceful close would count against the check's
+        timeout. Raises: OSError."""
+        addresses = await self.addresses(host, port)
         if public_only:
-            found = without_link_local(host, found)
-        connected = await _first(found, spec.timeout_ms / 1000 / len(found))
+            addresses = without_link_local(host, addresses)
+        connected = await _first(addresses, spec.timeout_ms / 1000 / len(addresses))
         secured: Mapping[str, Any] = {}
         if tls:
             secured = {
@@ -149,7 +150,7 @@ class Network:
     def connect_to(
         self, host_port: str, spec: CheckSpec, alpn: str = ""
     ) -> contextlib.AbstractAsyncContextManager[Stream]:
-        """Connect to a check's target, given as `host:port`. Otherwise as `connect`."""
+        """Like `connect`, for a target of the form `host:port`."""
         return self.connect(*split_target(host_port), spec, tls=spec.tls, alpn=alpn)
 
 
@@ -170,13 +171,13 @@ def numeric(host: str, port: int) -> list[Address]:
 
 @functools.lru_cache(maxsize=1024)
 def _numeric(host: str, port: int) -> list[Address]:
-    found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
-    return [Address(family, to) for family, _, _, _, to in found]
+    results = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
+    return [Address(family, to) for family, _, _, _, to in results]
 
 
 def without_link_local(host: str, addresses: Iterable[Address]) -> list[Address]:
-    """Raises: PermissionError if no other address is left."""
-    if not (left := [one for one in addresses if not is_link_local(one)]):
+    """Filter out link-local addresses. Raises: PermissionError if none remain."""
+    if not (left := [address for address in addresses if not is_link_local(address)]):
         raise PermissionError(errno.EACCES, f"{host} is a link-local address; checks.allow_link_local is false")
     return left
 
@@ -194,23 +195,23 @@ def is_link_local(address: Address) -> bool:
 
 
 async def _first(addresses: Sequence[Address], each_s: float) -> socket.socket:
-    """Return a socket connected to the first address that accepts, with an equal part of the time
-    for each. Errors have the same texts as in Consul."""
-    faults = []
+    """Connect to the first address that accepts, giving each `each_s` seconds. Error messages match
+    Consul's."""
+    errors = []
     for address in addresses:
         try:
             async with asyncio.timeout(each_s if len(addresses) > 1 else None):
                 return await connected_socket(address, socket.SOCK_STREAM)
         except OSError as error:
             reason = f"connect: {(error.strerror or str(error)).lower()}"
-            faults.append(
+            errors.append(
                 (error, f"dial tcp {address}: {'i/o timeout' if isinstance(error, TimeoutError) else reason}")
             )
-    raise OSError(faults[0][0].errno or errno.ETIMEDOUT, "; ".join(text for _, text in faults))
+    raise OSError(errors[0][0].errno or errno.ETIMEDOUT, "; ".join(text for _, text in errors))
 
 
 async def connected_socket(address: Address, kind: socket.SocketKind) -> socket.socket:
-    """Raises: OSError."""
+    """Return a connected non-blocking socket. Raises: OSError."""
     loop = asyncio.get_running_loop()
     connecting = socket.socket(address.family, kind)
     try:
@@ -225,7 +226,8 @@ async def connected_socket(address: Address, kind: socket.SocketKind) -> socket.
                 loop.remove_writer(connecting)
             code = connecting.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
         if code == 0 and kind == socket.SOCK_STREAM and connecting.getsockname() == connecting.getpeername():
-            # If nothing listens on a local port, the system may choose that port for this socket, which then connects to itself.
+            # TCP self-connect: if nothing listens on a local port, the kernel may pick it as this
+            # socket's source port.
             code = errno.ECONNREFUSED
         if code != 0:
             raise OSError(code, os.strerror(code))
@@ -236,7 +238,7 @@ async def connected_socket(address: Address, kind: socket.SocketKind) -> socket.
 
 
 def tls_context(spec: CheckSpec, alpn: str) -> ssl.SSLContext:
-    """Return the TLS settings of a check. Raises: OSError if the trusted certificates can't be read."""
+    """Return the TLS context for a check. Raises: OSError if the CA file can't be read."""
     changed = 0
     if spec.tls_ca_file:
         file = os.stat(spec.tls_ca_file)
@@ -249,8 +251,8 @@ def tls_context(spec: CheckSpec, alpn: str) -> ssl.SSLContext:
 
 @functools.lru_cache(maxsize=64)  # loading the system's certificates takes milliseconds
 def _tls_context(skip_verify: bool, ca_file: str, changed: int, alpn: str, day: int) -> ssl.SSLContext:
-    """Create TLS settings. `changed` and `day` are parts of the cache's key: certificates are
-    loaded again after the file has changed, and those of the system once a day."""
+    """Create a TLS context. `changed` and `day` only serve as cache keys, so that the CA file is
+    reloaded when it changes, and the system's CAs daily."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     if skip_verify:
         context.check_hostname = False
@@ -265,15 +267,15 @@ def _tls_context(skip_verify: bool, ca_file: str, changed: int, alpn: str, day: 
 
 
 async def tcp(spec: CheckSpec, network: Network) -> Outcome:
-    """Connect to the target, which must show a valid certificate if the check has `tls`."""
+    """Connect to the target, and verify its certificate if the check has `tls`."""
     async with network.connect_to(spec.tcp, spec):
         return Outcome("passing", f"TCP connect {spec.tcp}: Success")
 
 
 async def udp(spec: CheckSpec, network: Network) -> Outcome:
-    """Send a datagram, which the host must not refuse. No answer counts as passing, as in Consul,
-    because most services answer only requests that they understand."""
-    faults: list[str] = []
+    """Send a datagram, and fail if the port is unreachable. No response counts as passing, as in
+    Consul, because most services ignore requests that they don't understand."""
+    errors: list[str] = []
     addresses = await network.addresses(*split_target(spec.udp))
     for address in addresses:
         try:
@@ -282,13 +284,13 @@ async def udp(spec: CheckSpec, network: Network) -> Outcome:
         except TimeoutError:
             pass
         except OSError as error:
-            faults.append(f"{address}: {(error.strerror or str(error)).lower()}")
+            errors.append(f"{address}: {(error.strerror or str(error)).lower()}")
             continue
         return Outcome("passing", f"UDP connect {spec.udp}: Success")
-    raise ConnectionRefusedError("; ".join(faults))
+    raise ConnectionRefusedError("; ".join(errors))
 
 
 async def _exchange(address: Address, datagram: bytes) -> None:
-    with await connected_socket(address, socket.SOCK_DGRAM) as asking:
-        asking.send(datagram)
-        await asyncio.get_running_loop().sock_recv(asking, 1)
+    with await connected_socket(address, socket.SOCK_DGRAM) as sock:
+        sock.send(datagram)
+        await asyncio.get_running_loop().sock_recv(sock, 1)

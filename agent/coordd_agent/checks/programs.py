@@ -1,4 +1,4 @@
-"""Checks that run a program: a script of the user, and `systemctl`."""
+"""Checks that run a program: a user's script, or `systemctl`."""
 
 import asyncio
 import contextlib
@@ -16,7 +16,7 @@ from coordd_agent.checks.schedule import MAX_OUTPUT_BYTES, Outcome
 _MAX_WRITTEN_BYTES = 16 * 1024 * 1024
 """A program that writes more is killed, because reading its output costs the agent time."""
 _LAST_S = 1.0
-"""Longest wait for the end of a killed program and of its output."""
+"""How long to wait for a killed program to exit and close its output."""
 
 _STATUSES: dict[int, CheckStatus] = {0: "passing", 1: "warning"}
 _SERVING = ("active", "reloading", "refreshing")
@@ -24,12 +24,13 @@ _SERVING = ("active", "reloading", "refreshing")
 
 async def script(spec: CheckSpec, network: Network) -> Outcome:
     """Run a script: exit code 0 is passing, 1 is warning, any other is critical. `docker exec` also
-    exits with 1 if the container does not run. Then the check is critical."""
+    exits with 1 if the container is not running, which is critical."""
     result = await run_program(spec.script)
     ended = f"ended by signal {-result.code}" if result.code < 0 else f"exit code {result.code}"
     status = _STATUSES.get(result.code, "critical")
     container = spec.script[2] if spec.script[:2] == IN_CONTAINER and len(spec.script) > 2 else ""
-    # If an option stands there, the command was written by hand, and the container's name is somewhere else.
+    # An option in this position means a hand-written command, with the container's name in an
+    # unknown position.
     if status == "warning" and container and not container.startswith("-") and not await _runs(container):
         status = "critical"
     return Outcome(status, result.output or ended)
@@ -54,13 +55,13 @@ async def systemd(spec: CheckSpec, network: Network) -> Outcome:
 
 class Result(NamedTuple):
     code: int
-    """The exit code, or the number of the signal that has ended the program as a negative number."""
+    """The exit code, or the negated number of the signal that killed the program."""
     output: str
     """Standard output and standard error. Only the end of long output is kept, as in Consul."""
 
 
 async def run_program(arguments: Sequence[str]) -> Result:
-    """Run a program. At the end, or if this is cancelled, its whole process group is killed.
+    """Run a program. Its whole process group is killed when it exits or this call is cancelled.
     Raises: OSError if the program can't be started."""
     start = asyncio.get_running_loop().subprocess_exec(
         _Program, *arguments, stdin=asyncio.subprocess.DEVNULL, stderr=asyncio.subprocess.STDOUT, start_new_session=True
@@ -72,8 +73,8 @@ async def run_program(arguments: Sequence[str]) -> Result:
     finally:
         # Wait for the start even if cancelled. asyncio would kill only the program, not the processes that it has started.
         transport, program = await starting
-        # The program may have ended before the other processes of its group. As long as there are any, the group's id
-        # is not used again.
+        # The program may exit before the rest of its process group. The group id is not reused
+        # while it has members.
         with contextlib.suppress(ProcessLookupError):
             os.killpg(transport.get_pid(), signal.SIGKILL)
         with contextlib.suppress(TimeoutError):
@@ -91,7 +92,7 @@ class _Program(asyncio.SubprocessProtocol):
         """Set when the program has exited or has written too much."""
         self.exited = asyncio.Event()
         self.silent = asyncio.Event()
-        """Set when the output is closed by every process that could write to it."""
+        """Set once every process has closed the output pipe."""
         self._kept = bytearray()
         self._written = 0
 

@@ -1,9 +1,9 @@
-"""When a check runs, and how its results become its status.
+"""Schedules check runs, and turns their results into a status.
 
-A check runs once in each interval, beginning at a random moment, and also within the first three
-seconds if this run of the agent has no result of it. An exception or a timeout is critical.
+A check runs once per interval, at a random offset. It also runs within the first three seconds if
+it has no result since the agent started. An exception or a timeout is critical.
 
-With `failures_before_critical = 3`, the status changes after three failures in a row.
+With `failures_before_critical = 3`, the status changes after three consecutive failures.
 """
 
 import asyncio
@@ -32,7 +32,7 @@ Report: TypeAlias = Callable[[str, CheckStatus, str], None]
 
 
 def shorten(text: str) -> str:
-    """Cut a text to MAX_OUTPUT_BYTES of UTF-8. Its beginning stays, which says what went wrong."""
+    """Truncate to MAX_OUTPUT_BYTES of UTF-8, keeping the start, which says what went wrong."""
     data = text.encode(errors="replace")
     return text if len(data) <= MAX_OUTPUT_BYTES else data[:MAX_OUTPUT_BYTES].decode(errors="ignore")
 
@@ -69,8 +69,8 @@ async def run_check(
     soon: bool = True,
     current: Callable[[], CheckStatus] | None = None,
 ) -> None:
-    """Run a check again and again, until cancelled. `status` is its first status. `soon` means that
-    its first run must not wait for the interval. `current` returns the status if others may set it."""
+    """Run a check repeatedly until cancelled. `status` is the initial status. `soon` requests an
+    early first run. `current` returns the current status, if other code can change it."""
     loop = asyncio.get_running_loop()
     interval = spec.interval_ms / 1000
     thresholds = Thresholds(spec, status)
@@ -88,7 +88,7 @@ async def run_check(
     while True:
         await asyncio.sleep(due - loop.time())
         await run()
-        # If runs were missed, because one took long or the host was suspended, they are skipped.
+        # Skip runs that were missed because a run was slow or the host was suspended.
         due = max(due + interval, loop.time() + min(interval, 1.0) * 0.1)
 
 
@@ -99,14 +99,14 @@ async def _try(spec: CheckSpec, probe: Probe) -> Outcome:
     except TimeoutError:
         return Outcome("critical", f"no answer within {spec.timeout_ms} ms")
     except Exception as error:
-        # The other side may cause any exception. It always means that something is wrong there.
+        # The target can provoke any exception, and each one means that it is unhealthy.
         text = _ERROR_NUMBER.sub("", str(error))
         known = isinstance(error, OSError | ValueError) and text
         return Outcome("critical", text if known else f"{type(error).__name__}: {text}")
 
 
 class TtlTimer:
-    """The TTL check: the service reports its status, and is critical if it does not in time."""
+    """The TTL check, which turns critical if the service does not report its status in time."""
 
     def __init__(
         self,
@@ -116,7 +116,8 @@ class TtlTimer:
         left_s: float | None = None,
         last_output: Callable[[], str] = str,
     ) -> None:
-        """`left_s` is what was left of the TTL at a restart, `last_output` the last report's text."""
+        """`left_s` is the TTL remaining after a restart. `last_output` returns the last report's
+        output."""
         self._check_id = check_id
         self._report = report
         self._ttl = spec.ttl_ms / 1000
@@ -128,14 +129,14 @@ class TtlTimer:
         self._renewed.set()
 
     async def run(self) -> None:
-        """Report the check as critical whenever the time is over, until cancelled."""
+        """Report the check as critical each time the TTL expires, until cancelled."""
         left = self._left
         while True:
             try:
                 async with asyncio.timeout(left):
                     await self._renewed.wait()
             except TimeoutError:
-                if not self._renewed.is_set():  # a report can arrive in the same turn of the loop
+                if not self._renewed.is_set():  # a report can arrive in the same loop iteration
                     self._report(self._check_id, "critical", expired_output(self._last_output()))
                 await self._renewed.wait()
             self._renewed.clear()

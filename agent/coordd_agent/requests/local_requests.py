@@ -145,8 +145,8 @@ class LocalRequests:
         revealing = {name for check in checks for name in ABOUT_HOST if getattr(check, name)}
         if revealing and not self.runner.about_host_over_http:
             raise DeniedError(
-                f"a check with {min(revealing)} reveals details of this host: register it from a file or over the agent's socket, or set "
-                "checks.about_host_over_http in the agent's configuration"
+                f"a check with {min(revealing)} reveals details of this host: register it from a file or over the "
+                "agent's socket, or set checks.about_host_over_http in the agent's configuration"
             )
 
     def report(self, check_id: str, status: CheckStatus, output: str) -> float:
