@@ -250,7 +250,7 @@ def test_second_agent_reports_what_is_in_use(agent: Agent, tmp_path: Path) -> No
         text = agent.config.read_text()
         agent.config.write_text(text.replace(f"{HOST}:{agent.port}", f"{HOST}:{own_ports(1)[0]}"))
         before = digest(tmp_path / "data")
-        assert agent.fail() == (4, f"data folder {tmp_path / 'data'} belongs to another running agent")
+        assert agent.fail() == (4, f"data directory {tmp_path / 'data'} belongs to another running agent")
         assert digest(tmp_path / "data") == before
         agent.config.write_text(agent.config.read_text().replace('"data"', '"data2"'))
         code, sentence = agent.fail()
@@ -304,7 +304,7 @@ def test_no_permission(agent: Agent) -> None:
         command = [sys.executable, "-c", code, "--config", str(config)]
         done = subprocess.run(command, capture_output=True, text=True, timeout=START_S, check=False)
     assert done.returncode == 3, done.stderr
-    assert f"data folder {data} can't be used: permission denied" in done.stderr
+    assert f"data directory {data} can't be used: permission denied" in done.stderr
 
 
 def test_the_version_is_said(capsys: pytest.CaptureFixture[str]) -> None:

@@ -53,9 +53,9 @@ def test_the_example_services_can_be_registered() -> None:
         ),
         ('[[services]]\nname = "w"\n[[services.checks]]\n', "give exactly one of http, tcp"),
         ('[[services]]\nname = "w"\n[[services.checks]]\ntcp = "h"', "must be host:port"),
-        ('[[services]]\nname = ""', "must be a text that is not empty"),
-        ('[[checks]]\ntcp = "h:1"', "a check of the host itself needs one"),
-        ('[[services]]\nname = "w"\naddress = "no address"', "must be an IP address or a host's name"),
+        ('[[services]]\nname = ""', "must be a non-empty string"),
+        ('[[checks]]\ntcp = "h:1"', "a host check needs one"),
+        ('[[services]]\nname = "w"\naddress = "no address"', "must be an IP address or a host name"),
     ],
 )
 def test_what_is_wrong_is_named(tmp_path: Path, text: str, complaint: str) -> None:

@@ -95,7 +95,7 @@ def test_an_answer_with_an_endless_name_is_unreadable() -> None:
         truncated.flags |= dns.flags.TC
         return [endless(question) if tcp else truncated.to_wire()]
 
-    with name_server(answer) as port, pytest.raises(TransportError, match="no readable DNS answer"):
+    with name_server(answer) as port, pytest.raises(TransportError, match="invalid DNS response"):
         ask("127.0.0.1", port, "web.service.coord", "A", PATIENCE)
 
 
@@ -120,7 +120,7 @@ def test_answer_with_an_invalid_string_is_unreadable(
 def test_no_answer() -> None:
     with name_server(lambda question, tcp: []) as port, pytest.raises(TimedOutError, match="no DNS answer"):
         ask("127.0.0.1", port, "web.service.coord", "A", 0.2)
-    with pytest.raises(TransportError, match="nobody answers DNS"):
+    with pytest.raises(TransportError, match="no DNS server is listening"):
         ask("127.0.0.1", *own_ports(1), "web.service.coord", "A", PATIENCE)
 
 

@@ -18,8 +18,8 @@ from coordd.settings.hcl import read_json
         ("a\u00a0= 1", "no-break space"),
         ("a = \u200b1", "zero width space"),
         ("a = 1 \u2013 2", "en dash"),
-        ("```toml\na = 1\n```", "``` is a mark of Markdown"),
-        ("a = 1\n```\n", "``` is a mark of Markdown"),
+        ("```toml\na = 1\n```", "``` is a Markdown code fence"),
+        ("a = 1\n```\n", "``` is a Markdown code fence"),
     ],
 )
 def test_toml(text: str, told: str, tmp_path: Path) -> None:

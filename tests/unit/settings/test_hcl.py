@@ -69,13 +69,13 @@ def test_invalid_hcl_is_reported_with_its_position(text: str, place: str) -> Non
     ("text", "fault"),
     [
         ('{"a": 1,\n}', "comma"),
-        ('{\n  // note\n  "a": 1}', "line 2, column 3: JSON has no comments"),
-        ("{'a': 1}", "line 1, column 2: texts stand in double quotes"),
-        ('{"a": 1', "line 1, column 8: the text ends too early"),
-        ("a = 10s", "line 1, column 5: 10s can't stand here: a text needs quotes"),
-        ('a = "x\nb = 1', "line 1, column 5: \"x can't stand here, or its quotes are not closed"),
-        ("a {\n  b =\n}", "line 2, column 6: something is missing at the end of this line"),
-        ("a {", "line 1, column 4: the text ends too early"),
+        ('{\n  // note\n  "a": 1}', "line 2, column 3: JSON does not allow comments"),
+        ("{'a': 1}", "line 1, column 2: JSON strings need double quotes"),
+        ('{"a": 1', "line 1, column 8: unexpected end of input"),
+        ("a = 10s", "line 1, column 5: unexpected 10s: a string needs quotes"),
+        ('a = "x\nb = 1', 'line 1, column 5: unexpected or unterminated string "x'),
+        ("a {\n  b =\n}", "line 2, column 6: unexpected end of line"),
+        ("a {", "line 1, column 4: unexpected end of input"),
     ],
 )
 def test_common_typos_are_explained(text: str, fault: str) -> None:

@@ -113,7 +113,7 @@ def test_it_waits_until_the_name_means_this_host_and_says_so_once() -> None:
     assert host.address() == "10.0.0.1:1"
     assert [one["reason"] for one in host.said] == [
         "the name s1 can't be resolved",
-        "s1:1 means 10.0.0.9:1, which is not this host",
+        "s1:1 resolves to 10.0.0.9:1, which is not this host",
     ]
 
 

@@ -80,7 +80,7 @@ def test_values_of_every_kind(tmp_path: Path) -> None:
 
 @table
 class Either:
-    """One setting that is a table or a list of texts."""
+    """One setting that is a table or a list of strings."""
 
     place: Inner | tuple[str, ...] | None = setting("a place", default=None, form=NAME)
 
@@ -114,7 +114,7 @@ def test_home_directory_is_expanded(monkeypatch: pytest.MonkeyPatch) -> None:
         ({"word": "one", "maybe": 3}, "maybe = 3: must be a path"),
         ({"word": "one", "tags": "a"}, "tags = 'a': must be 1 to 63 letters, digits and hyphens, with no hyphen at"),
         ({"word": "one", "tags": ["a", "-"]}, "tags = ['a', '-']: must be 1 to 63 letters"),
-        ({"word": "one", "meta": {"k": 1}}, "meta = {'k': 1}: must be a table of texts"),
+        ({"word": "one", "meta": {"k": 1}}, "meta = {'k': 1}: must be a table of strings"),
         ({"word": "one", "inner": 1}, "inner = 1: must be a table"),
         ({"word": "one", "inner": {"size": 0}}, "inner.size = 0: must be a whole number from 1 to 10 (bytes)"),
         ({"word": "one", "inner": {"size": 11}}, "inner.size = 11: must be a whole number from 1 to 10 (bytes)"),

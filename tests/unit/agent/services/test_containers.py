@@ -136,7 +136,7 @@ def test_a_port_that_is_not_published_counts_only_if_none_is() -> None:
     ("labels", "fault"),
     [
         ({"coordd.port": "80"}, "no label names the service: add coordd.name"),
-        ({"coordd.name": "web", "coordd.port": "http"}, "port = 'http': must be a port's number"),
+        ({"coordd.name": "web", "coordd.port": "http"}, "port = 'http': must be a port number"),
         ({"coordd.name": "web", "coordd.port": "99999"}, "port = 99999: must be a whole number from 0 to 65535"),
         ({"coordd.name": "web", "coordd.tag": "blue"}, "tag is not a known setting"),
         ({"coordd.name": "web", "coordd.weight_passing": "0"}, "weight_passing = 0: must be"),
@@ -339,7 +339,7 @@ class Agent:
 
 def _require(checks: Iterable[CheckSpec]) -> None:
     if any(check.disk for check in checks):
-        raise DeniedError("a check with disk tells what is on this host")
+        raise DeniedError("a check with disk reveals details of this host")
 
 
 @pytest.fixture
@@ -418,7 +418,7 @@ async def test_invalid_container_is_logged_once_and_blocks_no_other(
     assert agent.services == {WEB, DB}
     told = [record.getMessage() for record in caplog.records if record.levelno == logging.ERROR]
     assert sorted(line.partition(" = ")[0] for line in told) == [
-        "container nosy is not registered: a check with disk tells what is on this host",
+        "container nosy is not registered: a check with disk reveals details of this host",
         "container odd is not registered: weight_passing",
     ]
 
@@ -426,7 +426,7 @@ async def test_invalid_container_is_logged_once_and_blocks_no_other(
 @pytest.mark.parametrize(
     ("status", "content", "problem"),
     [
-        ("403 Forbidden", None, "it answers 403 forbidden"),
+        ("403 Forbidden", None, "http status 403 forbidden"),
         ("200 OK", b"[{", "truncated"),
         ("200 OK", b"{}", "expected `array`"),
         ("200 OK", b" " * 2_000, "its list has more than 2000 bytes"),

@@ -196,7 +196,7 @@ def test_consul_takes_checks_that_cannot_succeed(target: dict[str, str]) -> None
     check = CheckSpec(**target)
     assert set(register(NO_REGISTRATIONS, WEB, [check], as_consul=True).checks) == {"service:web"}
     assert set(add_check(NO_REGISTRATIONS, msgspec.structs.replace(check, id="c", name="c")).checks) == {"c"}
-    with pytest.raises(InvalidError, match="the cluster's own"):
+    with pytest.raises(InvalidError, match="reserved for the node check"):
         add_check(NO_REGISTRATIONS, msgspec.structs.replace(check, id="serfHealth", name="c"))
 
 
@@ -238,7 +238,7 @@ def test_check_in_a_file_may_belong_to_a_service_defined_separately() -> None:
     checks = FileContent("c.json", checks=(LocalCheck(CheckSpec(id="c", name="c", tcp="h:1"), "web"),))
     assert loaded(register(NO_REGISTRATIONS, WEB), checks).checks["c"].service_id == "web"
     changed, faults = apply_files(NO_REGISTRATIONS, [checks])
-    assert faults == {"c.json": "check c is of service web, which is not registered"}
+    assert faults == {"c.json": "check c belongs to service web, which is not registered"}
     assert not changed.checks
 
 

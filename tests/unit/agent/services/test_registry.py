@@ -99,7 +99,7 @@ def test_reports_that_version_0_1_wrote_are_read() -> None:
 def test_reports_only_for_ttl_checks() -> None:
     registry = Registry()
     put_service(registry, WEB, [TCP])
-    with pytest.raises(InvalidError, match="no TTL check"):
+    with pytest.raises(InvalidError, match="not a TTL check"):
         registry.report_ttl("service:web", "passing", "", 0.0)
     with pytest.raises(NotFoundError, match="no check with id x"):
         registry.report_ttl("x", "passing", "", 0.0)

@@ -257,14 +257,14 @@ def test_a_consul_agents_own_settings_are_passed_over(tmp_path: Path, caplog: py
 @pytest.mark.parametrize(
     ("file", "text", "complaint"),
     [
-        ("a_json", "{", "is not valid JSON: line 1, column 2: the text ends too early"),
-        ("a_json", '{"name": "a", "port": 80}', 'a definition needs a name for what it is: {"service": '),
+        ("a_json", "{", "is not valid JSON: line 1, column 2: unexpected end of input"),
+        ("a_json", '{"name": "a", "port": 80}', 'a definition must be wrapped in its type, as in {"service": '),
         (
             "a_json",
             '{"service": {"name": "a", "meta": {"b": 1}}}',
-            'meta = {"b": 1}: each value must be a text (line 1)',
+            'meta = {"b": 1}: each value must be a string (line 1)',
         ),
-        ("a_toml", "", "is empty, as after a save that failed"),
+        ("a_toml", "", "is empty, possibly after a failed save"),
         ("a_json", "[]", "must be an object with service, services, check or checks"),
         ("a_json", '{"service": {"port": 1}}', "service: Missing service name"),
         (
@@ -280,9 +280,9 @@ def test_a_consul_agents_own_settings_are_passed_over(tmp_path: Path, caplog: py
         (
             "a_hcl",
             'service "web" {\n  port = 80\n}',
-            'web is not a known setting; a name stands inside, as in name = "web"',
+            'web is not a known setting; put the name inside the block, as in name = "web"',
         ),
-        ("a_json", '{"services": [{"name": "a"}, {"name": "a"}]}', "two services of this file have the id a"),
+        ("a_json", '{"services": [{"name": "a"}, {"name": "a"}]}', "two services in this file have the id a"),
         (
             "a_json",
             '{"services": [{"name": "a"}, {"name": "b", "port": "x"}]}',

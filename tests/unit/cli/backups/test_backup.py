@@ -293,7 +293,7 @@ def test_keys_as_http_answers_them(server: SmallCluster, environment: Environmen
         ('[{"key": "url", "vlaue": "aHR0cA=="}]', "unknown field `vlaue`"),
         ('[{"key": "new", "value": "MQ=="}, {"key": "url"}]', "missing required field `value`"),
         ('[{"Key": "url", "Valeu": "aHR0cA=="}]', "unknown field `Valeu`"),
-        ('[{"key": "url", "value": "MQ=="}, // later\n]', "JSON has no comments"),
+        ('[{"key": "url", "value": "MQ=="}, // later\n]', "JSON does not allow comments"),
         (" \n", "is empty"),
     ],
 )
