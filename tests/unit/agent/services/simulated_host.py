@@ -119,13 +119,13 @@ class Host:
         clock = SimpleNamespace(monotonic=self._loop.time, time=self._wall_time)
         self._patches = contextlib.ExitStack()
         for name, value in {
-            "catalog.syncer.time": clock,
+            "catalog.anti_entropy.time": clock,
             "services.registrar.time": clock,
             "services.registrar.read_files": lambda folder: self._files(),
             "services.runner.probe_of": lambda kind: self._probe,
-            "services.keeper.FolderLock": lambda folder: None,
-            "services.keeper.read_small": lambda path: self.disk.get(path.name),
-            "services.keeper.write_durably": lambda path, content: self.disk.update({path.name: content}),
+            "services.persistence.DirectoryLock": lambda folder: None,
+            "services.persistence.read_small": lambda path: self.disk.get(path.name),
+            "services.persistence.write_durably": lambda path, content: self.disk.update({path.name: content}),
         }.items():
             self._patches.enter_context(patch(f"coordd_agent.{name}", value))
 
