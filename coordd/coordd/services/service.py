@@ -67,8 +67,8 @@ def type_fault(kind: Any, value: Any) -> str | None:
     return None
 
 
-def _text(name: str, consul: str, help: str, **facts: Any) -> Field:
-    return Field(name, str, Setting(help=help, default=""), consul, **facts)
+def _text(name: str, consul: str, help: str, *, is_later: bool = False, of_host: bool = False) -> Field:
+    return Field(name, str, Setting(help=help, default=""), consul, is_later=is_later, of_host=of_host)
 
 
 SERVICE: tuple[Field, ...] = (

@@ -113,7 +113,7 @@ def test_answer_with_an_invalid_string_is_unreadable(
         answer.answer.append(dns.rrset.from_rdata(asked.name, 7, record))
         return [answer.to_wire()]
 
-    with name_server(answer) as port, pytest.raises(error, match="DNS (answer|response)"):
+    with name_server(answer) as port, pytest.raises(error, match=r"DNS (answer|response)"):
         ask("127.0.0.1", port, "web.service.coord", kind, seconds)
 
 
