@@ -37,7 +37,7 @@ tests:
           - exp_labels: {severity: warning, name: c}
             exp_annotations:
               summary: Server c does not answer
-              description: See its log; `coordctl operator raft list-peers` shows how the others do.
+              description: See its log; `coordctl operator raft list-peers` shows the state of the others.
       - {eval_time: 3m, alertname: CoorddNoLeader, exp_alerts: []}
 
   - name: no server answers
@@ -50,7 +50,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical}
             exp_annotations:
-              summary: "No server leads: nothing can be written"
+              summary: "The cluster has no leader: writes fail"
               description: A majority of the servers must run and reach each other.
 
   - name: nobody is asked for figures, which says nothing about leaders
@@ -63,8 +63,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning}
             exp_annotations:
-              summary: Nobody tells how the servers do
-              description: "No agent is asked for /metrics/servers, or none answers: the other alerts about servers are blind."
+              summary: No server metrics are available
+              description: "No agent is scraped for /metrics/servers, or none responds, so the other server alerts can't fire."
 
   - name: a server ends every two minutes, once between two looks at it; another one is cut off again and again
     interval: 15s
@@ -78,11 +78,11 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, name: a}
             exp_annotations:
-              summary: Server a ends or is cut off again and again
+              summary: Server a repeatedly exits or becomes unreachable
               description: See its log, and how often its supervisor has started it.
           - exp_labels: {severity: warning, name: b}
             exp_annotations:
-              summary: Server b ends or is cut off again and again
+              summary: Server b repeatedly exits or becomes unreachable
               description: See its log, and how often its supervisor has started it.
 
   - name: a state is lost while the server runs; another one was lost before the server was looked at first
@@ -97,11 +97,11 @@ tests:
           - exp_labels: {severity: warning, name: a}
             exp_annotations:
               summary: Server a has lost its state
-              description: It fetches another one from its leader by itself. Look at its disk and memory before that happens again.
+              description: It resyncs from the leader automatically. Check its disk and memory.
           - exp_labels: {severity: warning, name: b}
             exp_annotations:
               summary: Server b has lost its state
-              description: It fetches another one from its leader by itself. Look at its disk and memory before that happens again.
+              description: It resyncs from the leader automatically. Check its disk and memory.
       - {eval_time: 90m, alertname: CoorddStateLost, exp_alerts: []}
 
   - name: a server was started with a damaged state
@@ -116,7 +116,7 @@ tests:
           - exp_labels: {severity: warning, name: a}
             exp_annotations:
               summary: Server a was started with a damaged state
-              description: It fetches another one from its leader by itself. Look at its disk and memory before that happens again.
+              description: It resyncs from the leader automatically. Check its disk and memory.
       - {eval_time: 90m, alertname: CoorddStateDamagedAtStart, exp_alerts: []}
 
   - name: a certificate expires
@@ -131,7 +131,7 @@ tests:
           - exp_labels: {severity: warning, instance: a}
             exp_annotations:
               summary: A certificate for HTTPS of the agent a expires in less than 30 days
-              description: Put another one in its place, and send SIGHUP to the agent. After that day clients are refused, or refuse it.
+              description: Replace it, and send SIGHUP to the agent. TLS handshakes fail once it has expired.
 
   - name: a full disk, a wrong clock, and a server that was started from an old copy
     interval: 15s
@@ -166,14 +166,14 @@ tests:
           - exp_labels: {severity: warning, name: b}
             exp_annotations:
               summary: "The clock of server b is 2h 0m 0s away from the others'"
-              description: "Look at its time synchronization. Tokens and certificates are judged by it."
+              description: "Check its time synchronization. The expiry of tokens and certificates depends on it."
       - eval_time: 3m
         alertname: CoorddOldData
         exp_alerts:
           - exp_labels: {severity: warning, name: b}
             exp_annotations:
               summary: "Server b was started without 7 entries that it had acknowledged"
-              description: "Its folder is an older copy, or its disk has lost them. The leader has given them back: see docs/repair.md, Damaged files."
+              description: "Its data directory is an older copy, or its disk lost them. The leader has resent them: see docs/repair.md, Damaged files."
 
   - name: one of the groups can't be reached, after another one was founded
     interval: 15s
@@ -204,6 +204,6 @@ tests:
           - exp_labels: {severity: warning, lost_datacenters: dc2}
             exp_annotations:
               summary: dc2 can't be reached by 2 of the servers here
-              description: "`coordctl datacenter list` says why. Everything local goes on: see docs/datacenters.md."
+              description: "`coordctl datacenter list` says why. Local requests are unaffected: see docs/datacenters.md."
       - {eval_time: 8m, alertname: CoorddCopyFails, exp_alerts: []}
       - {eval_time: 8m, alertname: CoorddCopyBehind, exp_alerts: []}
