@@ -97,7 +97,9 @@ class Agent:
         self._http_sockets = _http_sockets(settings.http)
         tls = settings.http.tls if settings.http is not None else TlsSettings()
         self._certificates = Certificates(tls) if tls.address else None
-        self._https_sockets = [bind_http(one) for one in (tls.address, *tls.more_addresses)] if tls.address else []
+        self._https_sockets = (
+            [bind_http(address) for address in (tls.address, *tls.more_addresses)] if tls.address else []
+        )
         self._etcd_socket = etcd.listen(settings.etcd)
         self._etcd_certificates = Certificates(tls, ("h2", "http/1.1"), let_all_in=True) if settings.etcd.tls else None
         self._audit_file = open_audit(settings.audit)

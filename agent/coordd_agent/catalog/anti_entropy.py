@@ -171,7 +171,7 @@ class AntiEntropy:
         """Return the files with a service or check that the catalog refuses, each with one reason."""
         known, errors = self._registry.registered, self._refusals.errors
         files: dict[Item, str] = {("service", key): entry.file for key, entry in known.services.items() if entry.file}
-        files |= {("check", key): one.file for key, one in known.checks.items() if one.file}
+        files |= {("check", key): check.file for key, check in known.checks.items() if check.file}
         # If the catalog can't even be read with the agent's token, no item has an error of its own.
         shared_error = errors.get(self._node_item) or (self.problem if self.denied and self.is_stalled else "")
         reasons: dict[str, str] = {}
@@ -300,13 +300,13 @@ class AntiEntropy:
             if self._describe is not None:
                 self.node = await self._describe()
             self._tokens = {key: value for key, value in self._tokens.items() if key in copy.services} | {
-                key: one.token for key, one in self._registry.services.items() if one.token
+                key: service.token for key, service in self._registry.services.items() if service.token
             }
             skipped = self._refusals.begin_round(self._definition_of, now)
             if not self._is_held and self._node_item not in skipped:
                 await self._send(claim(self.node, copy.node), copy)
-            registered = {key: one.definition for key, one in self._registry.services.items()}
-            renewed = {key for key, one in registered.items() if self._sent.get(key, one) != one}
+            registered = {key: service.definition for key, service in self._registry.services.items()}
+            renewed = {key for key, definition in registered.items() if self._sent.get(key, definition) != definition}
             self._round_checks, self._unconfirmed = self._registry.catalog_checks(), set()
             for command in difference(self.node, self._registry, copy, self._held(now), skipped, renewed):
                 if self._stopped:
@@ -318,7 +318,8 @@ class AntiEntropy:
             if self._registry.report_refused(self._refused_services()):
                 self.changed()
             self._sent = {
-                key: self._sent.get(key, one) if ("service", key) in refused else one for key, one in registered.items()
+                key: self._sent.get(key, definition) if ("service", key) in refused else definition
+                for key, definition in registered.items()
             }
         except ConflictError as error:
             await self._refused_node(error)

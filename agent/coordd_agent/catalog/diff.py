@@ -67,9 +67,9 @@ def catalog_copy(entry: CatalogEntry | None) -> CatalogCopy:
     return CatalogCopy(
         LocalNode(info.node, info.address, info.node_id, info.meta, info.tagged_addresses, info.later),
         {info.service.id: info.service for info in entry.services},
-        {one.check.id: one.check for one in entry.checks if one.check.id not in RESERVED_CHECKS},
-        {one.check.id: one.definition for one in entry.checks if one.definition},
-        {one.service.id: one.later for one in entry.services},
+        {info.check.id: info.check for info in entry.checks if info.check.id not in RESERVED_CHECKS},
+        {info.check.id: info.definition for info in entry.checks if info.definition},
+        {info.service.id: info.later for info in entry.services},
     )
 
 
@@ -100,13 +100,15 @@ def difference(
     wanted_checks = registry.catalog_checks()
     gone = [key for key in sorted(catalog.services) if key not in wanted_services and ("removal", key) not in refused]
     remaining = {
-        key: one for key, one in catalog.checks.items() if not one.service_id or one.service_id in wanted_services
+        key: check
+        for key, check in catalog.checks.items()
+        if not check.service_id or check.service_id in wanted_services
     }
     fields = registry.later_fields()
     services = {
-        key: one
-        for key, one in sorted(wanted_services.items())
-        if (catalog.services.get(key) != one or fields[key] != catalog.later_fields.get(key, {}))
+        key: service
+        for key, service in sorted(wanted_services.items())
+        if (catalog.services.get(key) != service or fields[key] != catalog.later_fields.get(key, {}))
         and ("service", key) not in refused
     }
     absent = {key for key in wanted_services if ("service", key) in refused and key not in catalog.services}
@@ -120,7 +122,7 @@ def difference(
 
     changes = Batch(
         list(services.values()),
-        [one for key, one in sorted(wanted_checks.items()) if is_due(key, one)],
+        [check for key, check in sorted(wanted_checks.items()) if is_due(key, check)],
         [key for key in sorted(remaining) if key not in wanted_checks and ("removal", key) not in refused],
     )
     groups = atomic_groups(changes, remaining)
@@ -191,7 +193,9 @@ def _with_details(
         command,
         check_details=tuple(CheckDetails(item.id, details[item.id]) for item in changes.checks if item.id in details),
         later_fields=command.later_fields
-        + tuple(LaterFields("service", one.id, fields[one.id]) for one in changes.services if fields[one.id]),
+        + tuple(
+            LaterFields("service", service.id, fields[service.id]) for service in changes.services if fields[service.id]
+        ),
     )
 
 
@@ -205,8 +209,10 @@ def _command(template: Register, batch: Batch) -> SyncCommand:
         services=tuple(batch.services),
         checks=tuple(batch.checks),
         removed_checks=tuple(batch.removed_checks),
-        check_details=tuple(one for one in template.check_details if one.id in check_ids),
-        later_fields=tuple(one for one in template.later_fields if one.thing == "node" or one.id in service_ids),
+        check_details=tuple(entry for entry in template.check_details if entry.id in check_ids),
+        later_fields=tuple(
+            entry for entry in template.later_fields if entry.thing == "node" or entry.id in service_ids
+        ),
     )
 
 
@@ -258,12 +264,12 @@ def take_over(catalog: CatalogCopy, command: SyncCommand) -> None:
         for check in command.checks:
             catalog.checks[check.id] = check
             catalog.check_details.pop(check.id, None)
-        catalog.check_details.update({one.id: one.definition for one in command.check_details})
+        catalog.check_details.update({entry.id: entry.definition for entry in command.check_details})
     elif command.check_id:
         catalog.checks.pop(command.check_id, None)
     else:
         catalog.services.pop(command.service_id, None)
-        for key in [key for key, one in catalog.checks.items() if one.service_id == command.service_id]:
+        for key in [key for key, check in catalog.checks.items() if check.service_id == command.service_id]:
             del catalog.checks[key]
 
 
@@ -296,7 +302,11 @@ class Refusals:
         """Return the items to skip in this round. All others are retried, and `end_round` forgets
         those that succeed."""
         self._tried_again |= {item: refusal for item, refusal in self._known.items() if refusal.until <= now}
-        self._known = {item: one for item, one in self._known.items() if one.until > now and one.what == what_of(item)}
+        self._known = {
+            item: refusal
+            for item, refusal in self._known.items()
+            if refusal.until > now and refusal.what == what_of(item)
+        }
         return frozenset(self._known)
 
     def add(self, item: Item, what: object, error: CoorddError, now: float, max_s: float = MAX_S) -> None:

@@ -85,7 +85,7 @@ class Host:
 def _address_now(before: str, connected: Iterable[str], listed: Iterable[str]) -> str:
     sources = [source for source in map(source_towards, sorted(connected)) if source]
     outside = list(filter(is_reachable, sources)) or [
-        one for one in map(source_towards, listed) if one and is_reachable(one)
+        source for source in map(source_towards, listed) if source and is_reachable(source)
     ]
     if outside:
         return before if before in outside else outside[0]

@@ -68,8 +68,10 @@ def _in_catalog(spec: CheckSpec, value: QueryResult) -> Outcome:
     entry = next(iter(value.entries), None) if isinstance(value, Catalog) else None
     if entry is None or (spec.alias and all(item.service.id != spec.alias for item in entry.services)):
         return _absent(spec)
-    checks = (one.check for one in entry.checks)
-    return _worst(_Check(one.name, one.status, one.output) for one in checks if one.service_id in ("", spec.alias))
+    checks = (info.check for info in entry.checks)
+    return _worst(
+        _Check(check.name, check.status, check.output) for check in checks if check.service_id in ("", spec.alias)
+    )
 
 
 def _absent(spec: CheckSpec) -> Outcome:

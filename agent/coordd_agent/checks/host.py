@@ -55,7 +55,7 @@ async def process(spec: CheckSpec, network: Network) -> Outcome:
 def _process_names() -> Counter[str]:
     """Count running processes by name, excluding zombies."""
     running = (item.info for item in psutil.process_iter(["name", "status"]))
-    return Counter(one["name"] for one in running if one["status"] != psutil.STATUS_ZOMBIE)
+    return Counter(info["name"] for info in running if info["status"] != psutil.STATUS_ZOMBIE)
 
 
 async def listener(spec: CheckSpec, network: Network) -> Outcome:

@@ -42,7 +42,7 @@ async def _runs(container: str) -> bool:
 
 
 async def systemd(spec: CheckSpec, network: Network) -> Outcome:
-    """Ask systemd whether the unit is active. One that is starting does not serve yet."""
+    """Check that the systemd unit is active. A unit that is still starting is critical."""
     result = await run_program(["systemctl", "show", "--property=LoadState,ActiveState,SubState", "--", spec.unit])
     state = dict(line.split("=", 1) for line in result.output.splitlines() if "=" in line)
     if result.code != 0 or "ActiveState" not in state:

@@ -250,7 +250,7 @@ def _known_fields(text: str) -> msgspec.Raw | dict[str, Any]:
 def definition_text(given: Definition) -> str:
     """Encode a definition as JSON without its empty fields, or return "" if all are empty."""
     values = {field.encode_name: getattr(given, field.name) for field in msgspec.structs.fields(Definition)}
-    duration_fields = {one.consul for one in SETTINGS.values() if one.setting.unit == "ms"}
+    duration_fields = {field.consul for field in SETTINGS.values() if field.setting.unit == "ms"}
     present = {
         name: format_duration(value) if name in duration_fields else value
         for name, value in values.items()

@@ -77,7 +77,8 @@ def _struct(title: str, fields: Mapping[str, Field], more: Sequence[Any] = ()) -
     default."""
     kinds = {name: _kind(field).given for name, field in fields.items()}
     own = [
-        (one.name, kinds[name], msgspec.field(name=name, default_factory=kinds[name])) for name, one in fields.items()
+        (field.name, kinds[name], msgspec.field(name=name, default_factory=kinds[name]))
+        for name, field in fields.items()
     ]
     return msgspec.defstruct(title, [*own, *more], frozen=True)
 

@@ -188,14 +188,14 @@ def services_of(container: Container) -> Iterator[ServiceWithChecks]:
             entry.private_port for entry in known
         }
     described = {port: common | by_port.get(port, {}) for port in sorted(ports) or [0]}
-    if not any("name" in one for one in described.values()):
+    if not any("name" in entry for entry in described.values()):
         raise ConfigError("no label names the service: add coordd.name")
     for port, labels in described.items():
         if "ignore" in labels or "name" not in labels:
             continue
         if len(described) > 1 and port != chosen and "name" not in by_port.get(port, {}):
             labels["name"] += f"-{port}"
-        types = {one.type for one in _published(container, port)}
+        types = {binding.type for binding in _published(container, port)}
         if types == {"tcp", _UDP}:
             yield _service(container, port, labels, "tcp")
             yield _service(container, port, labels, _UDP)

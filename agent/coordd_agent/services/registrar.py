@@ -138,7 +138,7 @@ class Registrar:
 
 def _warn_of_names(registered: Registrations, before: Registrations) -> None:
     known = {service.definition.name for service in before.services.values()}
-    for name in sorted({one.definition.name for one in registered.services.values()} - known):
+    for name in sorted({service.definition.name for service in registered.services.values()} - known):
         if problem := dns_fault(name):
             log.warning("%s", problem)
 
@@ -146,8 +146,8 @@ def _warn_of_names(registered: Registrations, before: Registrations) -> None:
 def _tell(registered: Registrations, before: Registrations) -> None:
     """Log registrations and deregistrations. Operators watch these lines in `/v1/agent/monitor`."""
     was = {key: service.definition for key, service in before.services.items()}
-    now = {key: one.definition for key, one in registered.services.items()}
-    changed = [("registered", key) for key, one in now.items() if was.get(key) != one]
+    now = {key: service.definition for key, service in registered.services.items()}
+    changed = [("registered", key) for key, definition in now.items() if was.get(key) != definition]
     changed += [("deregistered", key) for key in was if key not in now]
     for what, key in changed[:MAX_LINES]:
         log.info("service %s %s", key, what)

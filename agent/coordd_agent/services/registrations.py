@@ -132,7 +132,7 @@ def register(
         if not as_consul:
             raise ConflictError(f"check id {key} is in use by {_owner(others[key])}")
         del others[key]
-    own = sum(one.service_id == definition.id for one in others.values()) + len(checks)
+    own = sum(check.service_id == definition.id for check in others.values()) + len(checks)
     if own > _MAX_CHECKS_PER_SERVICE:
         raise InvalidError(f"service {definition.id} has more than {_MAX_CHECKS_PER_SERVICE} checks")
     if as_consul and not keep_checks:
@@ -200,7 +200,7 @@ def remove_service(known: Registrations, service_id: str) -> Registrations:
     """Remove a service and its checks, until the next reload if a file defines it."""
     return Registrations(
         {key: entry for key, entry in known.services.items() if key != service_id},
-        {key: one for key, one in known.checks.items() if one.service_id != service_id},
+        {key: check for key, check in known.checks.items() if check.service_id != service_id},
         {key: reason for key, reason in known.maintenance.items() if key != service_id},
     )
 
@@ -256,7 +256,7 @@ def apply_files(
     """
     now = Registrations(
         {key: entry for key, entry in known.services.items() if not entry.file},
-        {key: one for key, one in known.checks.items() if not one.file},
+        {key: check for key, check in known.checks.items() if not check.file},
     )
     errors: dict[str, str] = {}
     for content in contents:
@@ -269,12 +269,14 @@ def apply_files(
             now = _with_file(now, _content_of(known, file))
         except RequestError:
             continue  # the error of this file is known already
-    orphans = {key: one for key, one in now.checks.items() if one.service_id and one.service_id not in now.services}
-    for key, one in orphans.items():
-        if one.file:
-            errors.setdefault(one.file, f"check {key} belongs to service {one.service_id}, which is not registered")
-    checks = {key: one for key, one in now.checks.items() if key not in orphans}
-    maintenance = {key: one for key, one in known.maintenance.items() if not key or key in now.services}
+    orphans = {
+        key: check for key, check in now.checks.items() if check.service_id and check.service_id not in now.services
+    }
+    for key, check in orphans.items():
+        if check.file:
+            errors.setdefault(check.file, f"check {key} belongs to service {check.service_id}, which is not registered")
+    checks = {key: check for key, check in now.checks.items() if key not in orphans}
+    maintenance = {key: reason for key, reason in known.maintenance.items() if not key or key in now.services}
     return Registrations(now.services, checks, maintenance), errors
 
 
@@ -311,11 +313,12 @@ def _add_all(checks: dict[str, LocalCheck], specs: Mapping[str, CheckSpec], serv
 
 def _content_of(known: Registrations, file: str) -> FileContent:
     own = {key: entry for key, entry in known.services.items() if entry.file == file}
-    checks = [one for one in known.checks.values() if one.file == file]
+    checks = [check for check in known.checks.values() if check.file == file]
     services = tuple(
-        _with_checks(service, [one.spec for one in checks if one.service_id == key]) for key, service in own.items()
+        _with_checks(service, [check.spec for check in checks if check.service_id == key])
+        for key, service in own.items()
     )
-    return FileContent(file, services, tuple(one for one in checks if one.service_id not in own))
+    return FileContent(file, services, tuple(check for check in checks if check.service_id not in own))
 
 
 def _with_checks(service: LocalService, specs: Iterable[CheckSpec]) -> ServiceWithChecks:
@@ -341,20 +344,20 @@ def apply_containers(
     nothing changed) and the errors of rejected services by container.
     """
     wanted = {entry.definition.id for entry in services}
-    gone = {key for key, one in known.services.items() if one.container and key not in wanted}
-    kept = {key: one for key, one in known.services.items() if key not in gone}
-    checks = {key: one for key, one in known.checks.items() if one.service_id not in gone}
+    gone = {key for key, entry in known.services.items() if entry.container and key not in wanted}
+    kept = {key: entry for key, entry in known.services.items() if key not in gone}
+    checks = {key: check for key, check in known.checks.items() if check.service_id not in gone}
     maintenance = {key: reason for key, reason in known.maintenance.items() if key not in gone}
     errors: dict[str, str] = {}
-    for one in services:
-        key = one.definition.id
-        service = LocalService(one.definition, later=one.later, container=one.container)
-        own = {spec.id: LocalCheck(spec, key) for spec in one.checks}
+    for incoming in services:
+        key = incoming.definition.id
+        service = LocalService(incoming.definition, later=incoming.later, container=incoming.container)
+        own = {spec.id: LocalCheck(spec, key) for spec in incoming.checks}
         before = kept.get(key)
         if before == service and own.items() <= checks.items():
             continue
         if error := _obstacle(key, before, own, checks, len(kept)):
-            errors[one.container] = error
+            errors[incoming.container] = error
             continue
         if before is not None:
             checks = {name: check for name, check in checks.items() if check.service_id != key}
@@ -462,11 +465,11 @@ def from_bytes(content: bytes) -> Registrations:
     if saved.version > VERSION:
         raise StorageError("the agent's saved registrations were written by a newer version of coordd-agent")
     checks = {spec.id: LocalCheck(spec, entry.definition.id) for entry in saved.services for spec in entry.checks}
-    checks |= {one.spec.id: one for one in saved.checks}
+    checks |= {check.spec.id: check for check in saved.checks}
     return Registrations(
         {
-            one.definition.id: LocalService(one.definition, "", one.token, one.later, one.container)
-            for one in saved.services
+            service.definition.id: LocalService(service.definition, "", service.token, service.later, service.container)
+            for service in saved.services
         },
         checks,
         saved.maintenance,

@@ -95,12 +95,14 @@ class Registry:
             if before.get(key) is not check:
                 states[key] = self._state(key, check)
         previous, self.checks = self.checks, states
-        redefined = {key for key, one in previous.items() if not one.known and states.get(key) is not one}
-        self.reports = {key: one for key, one in self.reports.items() if self.is_ttl(key) and key not in redefined}
+        redefined = {key for key, state in previous.items() if not state.known and states.get(key) is not state}
+        self.reports = {
+            key: report for key, report in self.reports.items() if self.is_ttl(key) and key not in redefined
+        }
         if self._unsaved is None:
-            self._unsaved = {key: one for key, one in states.items() if not one.known}
+            self._unsaved = {key: state for key, state in states.items() if not state.known}
         # The saved result of a removed check must not apply to a later check with the same id.
-        if any(states.get(key) is not one for key, one in previous.items()):
+        if any(states.get(key) is not state for key, state in previous.items()):
             self._on_result(True)
         self._restored = {}
         self._adopted.set()
@@ -191,7 +193,7 @@ class Registry:
             self._unsaved = {}
         known = {key: result for key, result in (saved.results | saved.reports).items() if key not in pending}
         self._restored = known | {
-            key: _expired(one) for key, one in saved.reports.items() if one.expires_at <= wall_now
+            key: _expired(report) for key, report in saved.reports.items() if report.expires_at <= wall_now
         }
 
     def take_last_results(self, shown: Mapping[str, CheckDefinition]) -> None:

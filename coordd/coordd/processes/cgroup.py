@@ -52,7 +52,7 @@ def own_limit(files: Path = _FILES, groups: Path = _GROUPS) -> int | None:
         root, name = (files / "memory", "memory.limit_in_bytes") if controllers else (files, "memory.max")
         own = root / path.strip("/")
         limits += [_number(item, (name,)) for item in (own, *own.parents) if item.is_relative_to(root)]
-    return min((one for one in limits if one is not None), default=None)
+    return min((limit for limit in limits if limit is not None), default=None)
 
 
 def cpus(files: Path = _FILES) -> float:

@@ -348,7 +348,7 @@ if TYPE_CHECKING:
 else:
     CheckTable = make_table(
         "CheckTable",
-        [(one.name, one.kind, one.setting) for one in SETTINGS.values()],
+        [(field.name, field.kind, field.setting) for field in SETTINGS.values()],
         __doc__="[[checks]] or [[services.checks]]: a CheckSpec in a file.",
         conflicts=_conflicts,
     )

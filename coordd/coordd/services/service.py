@@ -191,7 +191,9 @@ class Described(NamedTuple):
 def describe(values: Mapping[str, Any]) -> Described:
     """Build a service from values by field name. The id defaults to the name."""
     core = {field.name: values[field.name] for field in SERVICE if not field.is_later and field.name in values}
-    later = {one.name: values[one.name] for one in LATER if values.get(one.name) not in (None, one.setting.default)}
+    later = {
+        field.name: values[field.name] for field in LATER if values.get(field.name) not in (None, field.setting.default)
+    }
     return Described(ServiceDefinition(**{**core, "id": values["id"] or values["name"]}), later)
 
 

@@ -511,7 +511,7 @@ def _convert(kind: Any, value: Any) -> Any:
     if kind == tuple[str, ...]:
         return tuple(value) if isinstance(value, list) and all(isinstance(item, str) for item in value) else UNSET
     if kind == dict[str, str]:
-        return value if isinstance(value, dict) and all(isinstance(one, str) for one in value.values()) else UNSET
+        return value if isinstance(value, dict) and all(isinstance(item, str) for item in value.values()) else UNSET
     return value if isinstance(value, kind) else UNSET
 
 

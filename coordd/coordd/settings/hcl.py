@@ -88,7 +88,7 @@ def collected(pairs: Iterable[tuple[str, Any]]) -> dict[str, Any]:
 
 def _objects(name: str, values: list[Any]) -> list[Any]:
     objects = [item for value in values for item in (value if isinstance(value, list) else [value])]
-    if not all(isinstance(one, dict) for one in objects):
+    if not all(isinstance(item, dict) for item in objects):
         raise ValueError(f"{name} is given twice")
     return objects
 
