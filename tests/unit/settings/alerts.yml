@@ -1,5 +1,5 @@
 # What the example alerts say about figures as servers tell them: `promtool test rules tests/unit/settings/alerts.yml`.
-rule_files: [../../configs/prometheus-rules.yml]
+rule_files: [../../../configs/prometheus-rules.yml]
 evaluation_interval: 15s
 
 tests:
