@@ -55,7 +55,7 @@ def test_a_backup_is_saved_checked_looked_into_and_restored(
     run("backup", "show", file, "service", "a", status=2)
     run("backup", "restore", str(Path(file).parent), status=2)
     run("backup", "save", str(Path(file).parent), status=2)
-    of_consul = Path(__file__).parents[3] / "consul_team/state.snap"
+    of_consul = Path(__file__).parents[3] / "compat/consul_fixtures/state.snap"
     assert "coordctl import consul --from" in run("backup", "restore", str(of_consul), status=1)
     run("backup", "show", file, "b", status=3)
     run("kv", "put", "a", "2")
