@@ -3,6 +3,11 @@
 import random
 
 
+def doubled(seconds: float, maximum: float, times: int = 1) -> float:
+    """Return `seconds` doubled `times` times (at most 30, to avoid overflow), capped at `maximum`."""
+    return min(seconds * 2.0 ** min(times, 30), maximum)
+
+
 class Backoff:
     """A pause that doubles with each attempt, from `minimum` to `maximum` seconds."""
 
@@ -13,7 +18,7 @@ class Backoff:
 
     def next(self) -> float:
         """Return the seconds to wait now."""
-        seconds, self.seconds = self.seconds, min(2 * self.seconds, self._maximum)
+        seconds, self.seconds = self.seconds, doubled(self.seconds, self._maximum)
         return seconds
 
     def next_with_jitter(self) -> float:

@@ -11,6 +11,7 @@ from typing import Literal, NamedTuple, TypeAlias
 
 import msgspec
 
+from coordd.backoff import doubled
 from coordd.errors import CoorddError
 from coordd.messages.command import (
     CheckDefinition,
@@ -311,7 +312,7 @@ class Refusals:
 
     def add(self, item: Item, what: object, error: CoorddError, now: float, max_s: float = MAX_S) -> None:
         before = self._tried_again.get(item)
-        backoff = min(before.pause * 2, max_s) if before is not None else MIN_S
+        backoff = doubled(before.pause, max_s) if before is not None else MIN_S
         self._known[item] = _Refusal(error, what, now + backoff, backoff)
 
     def lasts(self, item: Item) -> bool:

@@ -11,6 +11,7 @@ import random
 
 import msgspec
 
+from coordd.backoff import doubled
 from coordd.errors import InvalidError, RequestError
 from coordd.messages.archive import FollowLog, SaveRequest
 from coordd.messages.client import (
@@ -34,7 +35,7 @@ _LONGEST_PAUSE = 0.25
 
 
 def pause_after(refusals: int, rng: random.Random) -> float:
-    return min(_PAUSE * 2.0 ** min(refusals, 10), _LONGEST_PAUSE) * rng.uniform(0.5, 1.0)
+    return doubled(_PAUSE, _LONGEST_PAUSE, refusals) * rng.uniform(0.5, 1.0)
 
 
 class Policy(enum.Enum):

@@ -17,6 +17,7 @@ import re
 from collections.abc import Set
 from typing import NamedTuple
 
+from coordd.backoff import doubled
 from coordd.client.transactions import delete
 from coordd.messages.command import Fence, KvPut, Step
 
@@ -57,7 +58,7 @@ def try_again(
     name: str, key: str, value: bytes, fence: Fence, failures: int, pause: float, now_ns: int
 ) -> tuple[Step, ...]:
     """Return the transaction that postpones a failed job. The pause doubles with each failure."""
-    pause = min(pause * 2.0 ** min(failures - 1, 30), LONGEST_PAUSE_SECONDS)
+    pause = doubled(pause, LONGEST_PAUSE_SECONDS, failures - 1)
     later = f"{name}/{now_ns + int(pause * _NS):020}-r{key[-7:]}"
     return delete(key, fence=fence), Step(change=KvPut(later, value, failures))
 
