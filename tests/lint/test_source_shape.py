@@ -214,6 +214,15 @@ FORBIDDEN: dict[str, list[Import]] = {
         Import("coordd_cli.planted", "coordd_agent.dns.planted"),
         Import("coordd_agent.planted", "coordd_cli.commands.planted"),
     ],
+    "apis": [
+        Import(f"coordd_agent.{importer}.planted", f"coordd_agent.{imported}.planted")
+        for importer, imported in [
+            ("httpserver", "consul"),
+            ("httpserver", "etcd"),
+            ("consul", "etcd"),
+            ("etcd", "consul"),
+        ]
+    ],
     "direction": [Import(room("server"), "coordd_agent.planted"), Import("coordd.client", "coordd_cli.planted")],
     "doors": [
         Import(program, internal)

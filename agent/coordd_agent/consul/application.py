@@ -28,17 +28,19 @@ from coordd.client import request_types
 from coordd.errors import BusyError, CoorddError, NoPathError, invariant
 from coordd.messages.client import Read as ReadBody
 from coordd.messages.client import ReadResult, ReplyBody
-from coordd_agent.consul import filtering, tenancy
+from coordd_agent.consul import filtering, replies, tenancy
 from coordd_agent.consul.caller import Caller
 from coordd_agent.consul.endpoint import Answer, Endpoint, Json, Outcome, Read, Request, Write
-from coordd_agent.consul.errors import HttpError, from_request_error
-from coordd_agent.consul.parameters import parse_query, read_options
+from coordd_agent.consul.errors import from_request_error
+from coordd_agent.consul.parameters import read_options
 from coordd_agent.consul.routes import Route, Routes, answer_to_absent
 from coordd_agent.consul.services.plans import Plan, Plans
 from coordd_agent.future import Future
 from coordd_agent.httpserver import reply
 from coordd_agent.httpserver.cross_origin import Browsers
+from coordd_agent.httpserver.errors import HttpError
 from coordd_agent.httpserver.paths import clean, decode, is_unclean
+from coordd_agent.httpserver.query import parse_query
 from coordd_agent.httpserver.rate_limit import Rates, other_host
 from coordd_agent.httpserver.reply import Promised, Reply, settled
 from coordd_agent.httpserver.request import Incoming
@@ -151,10 +153,10 @@ class Application:
             return reply.of_error(error)
         moved = _moved(incoming) if is_unclean(incoming.path) else None
         if moved is not None and (route is None or not route.takes_unclean(incoming.method)):
-            return reply.of_answer(moved, {})
+            return replies.of_answer(moved, {})
         if route is None:
             if self._routes.has_below(path):
-                return reply.of_answer(_moved(incoming, b"/"), {})
+                return replies.of_answer(_moved(incoming, b"/"), {})
             return reply.plain(*answer_to_absent(path))
         try:
             parameters = parse_query(incoming.query) if incoming.query else {}
@@ -166,7 +168,7 @@ class Application:
             there = self._remote(endpoint, parameters)
             return self._run_there(there, endpoint, run) if there else run()
         if incoming.method == "OPTIONS":
-            return self._shared(reply.of_answer(route.options or Answer(), {"Allow": route.allow}))
+            return self._shared(replies.of_answer(route.options or Answer(), {"Allow": route.allow}))
         answer = reply.of_error(HttpError(405, f"method {incoming.method} not allowed"))
         answer.headers["Allow"] = route.allow if route.options is None else route.allow.removeprefix("OPTIONS,")
         return self._shared(answer)
@@ -373,9 +375,9 @@ def _shown_or_fault(
     try:
         if isinstance(found, CoorddError):
             raise found.with_traceback(None)
-        about = {**reply.about_read(found, options.consistency, request.token), **request.cluster.about_cache}
+        about = {**replies.about_read(found, options.consistency, request.token), **request.cluster.about_cache}
         if not outcome.waits:
-            about[reply.INDEX] = "1"
+            about[replies.INDEX] = "1"
         if outcome.streamed and (options.index or options.cached):
             about["X-Consul-Query-Backend"] = "streaming"
         shown = outcome.show(found.value)
@@ -412,7 +414,7 @@ async def _read_with_inputs(endpoint: Endpoint, outcome: Read, request: Request)
 
 def _packed(answer: Answer, about: Mapping[str, str], request: Request) -> Reply:
     takes_gzip = bool(_GZIP.search(request.headers.get("accept-encoding", "")))
-    return reply.of_answer(answer, about, pretty=request.has("pretty"), gzip=takes_gzip)
+    return replies.of_answer(answer, about, pretty=request.has("pretty"), gzip=takes_gzip)
 
 
 def _fault(endpoint: Endpoint, error: Exception, *, reading: bool = False) -> Reply:
@@ -425,5 +427,5 @@ def _fault(endpoint: Endpoint, error: Exception, *, reading: bool = False) -> Re
         told = endpoint.method == "GET" and (
             reading and not endpoint.path.startswith(_FAULTS_WITHOUT_INDEX) if error.read is None else error.read
         )
-        return reply.of_error(error, reply.ABOUT_NO_READ if told else {})
+        return reply.of_error(error, replies.ABOUT_NO_READ if told else {})
     return reply.of_error(HttpError(500, FAULTS.answer(error).text))

@@ -36,7 +36,7 @@ from coordd.access.authorizer import Authorizer
 from coordd.messages.command import Command, Done, LockGrant
 from coordd.messages.query import Query
 from coordd_agent.consul import tenancy
-from coordd_agent.consul.errors import HttpError
+from coordd_agent.httpserver.errors import HttpError
 from coordd_agent.services.consul_json import JsonError, decode
 
 if TYPE_CHECKING:

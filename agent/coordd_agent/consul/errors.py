@@ -14,8 +14,8 @@ from coordd.errors import (
     RequestError,
 )
 from coordd.quotas import OverShareError
+from coordd_agent.httpserver.errors import UNKNOWN_TOKEN, HttpError
 
-UNKNOWN_TOKEN = "ACL not found"  # noqa: S105  it is a text, not a token
 _STATUS: tuple[tuple[type[CoorddError], int], ...] = (
     (OverShareError, 429),
     (DeniedError, 403),
@@ -24,18 +24,6 @@ _STATUS: tuple[tuple[type[CoorddError], int], ...] = (
     (ConflictError, 409),
     (BusyError, 503),
 )
-
-
-class HttpError(Exception):
-    """An error that goes to the client, with its text as the body."""
-
-    def __init__(self, status: int, text: str, *, read: bool | None = None) -> None:
-        """`read` says whether the reply has the headers of a read that failed. None stands for yes
-        if the error came up during a read, apart from `_FAULTS_WITHOUT_INDEX`."""
-        super().__init__(text)
-        self.status = status
-        self.text = text
-        self.read = read
 
 
 def from_request_error(error: CoorddError) -> HttpError:

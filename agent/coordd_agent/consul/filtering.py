@@ -17,7 +17,7 @@ from coordd.expressions.filters import MAX_LENGTH, compile_expression, load_pars
 from coordd.expressions.schema import Flag, Items, Map, Number, Shape, Strings, Text
 from coordd_agent.consul import schemas
 from coordd_agent.consul.endpoint import Json, Request
-from coordd_agent.consul.errors import HttpError
+from coordd_agent.httpserver.errors import HttpError
 
 P = ParamSpec("P")
 T = TypeVar("T")

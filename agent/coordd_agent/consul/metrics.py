@@ -21,9 +21,9 @@ from coordd.messages.query import HealthEntry, ListServices, ServiceNames
 from coordd.messages.results import status_of
 from coordd.types import server_name
 from coordd_agent.consul.endpoint import Answer, Endpoint, Json, Parameter, Request
-from coordd_agent.consul.errors import HttpError
 from coordd_agent.consul.host.access import READ, while_allowed
 from coordd_agent.consul.services.selection import NODE_META, TAG, has_meta, has_tags, instances_of, node_meta
+from coordd_agent.httpserver.errors import HttpError
 
 COUNTERS = frozenset(
     f"dns_{name}"

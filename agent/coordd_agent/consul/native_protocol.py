@@ -20,10 +20,10 @@ from coordd.messages.local import LocalRequest, RegisterService, TraceQuestion, 
 from coordd.messages.value_count import MAX_VALUES, has_too_many_values
 from coordd_agent.cluster.relay import error_reply
 from coordd_agent.consul.endpoint import Answer, Endpoint, Request
-from coordd_agent.consul.errors import HttpError
 from coordd_agent.consul.host.access import READ
+from coordd_agent.httpserver.errors import HttpError
+from coordd_agent.httpserver.paths import NATIVE_PATH
 
-PATH = "/v1/coordd/request"
 LONGEST_S = 900.0
 _BOUND = (Subscribe, Credit, Unsubscribe, Keepalive, AgentBeat)
 """Requests that can't come over HTTP: they belong to a lasting connection, or to an agent."""
@@ -62,7 +62,7 @@ async def _reply(request: Request, asked: LocalRequest) -> ReplyBody:
 ENDPOINTS = (
     Endpoint(
         "POST",
-        PATH,
+        NATIVE_PATH,
         _request,
         "A request of `coordd.client`, in its own form",
         body_limit=MAX_COMMAND_BYTES + 64 * 1024,

@@ -15,8 +15,8 @@ from coordd.client.steps import Steps
 from coordd.errors import InvalidError, NotFoundError
 from coordd.messages.archive import ArchiveInfo
 from coordd_agent.consul.endpoint import Access, Answer, Endpoint, Parameter, Request
-from coordd_agent.consul.errors import HttpError
 from coordd_agent.consul.parameters import read_options
+from coordd_agent.httpserver.errors import HttpError
 
 T = TypeVar("T")
 

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 
 import msgspec
 
-from coordd_agent.consul.errors import HttpError
+from coordd_agent.httpserver.errors import HttpError
 
 _DEFAULT = ("", "default")
 _IN_NAMESPACES = tuple(

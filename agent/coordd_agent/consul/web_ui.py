@@ -4,7 +4,7 @@ from collections.abc import Callable, Mapping
 from importlib import resources
 
 from coordd_agent.consul.endpoint import Access, Answer, Endpoint, Json, Request
-from coordd_agent.consul.errors import HttpError
+from coordd_agent.httpserver.errors import HttpError
 from coordd_agent.httpserver.reply import TEXT
 from coordd_agent.httpserver.tls import warning
 from coordd_agent.requests.agent_info import AboutAgent

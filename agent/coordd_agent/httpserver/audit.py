@@ -26,8 +26,8 @@ from coordd.messages.codec import decode_reply
 from coordd.messages.local import decode_local_request
 from coordd.messages.summary import changes, described_request, outcome
 from coordd.processes.audit_file import json_line
-from coordd_agent.consul.errors import UNKNOWN_TOKEN
-from coordd_agent.consul.native_protocol import PATH
+from coordd_agent.httpserver.errors import UNKNOWN_TOKEN
+from coordd_agent.httpserver.paths import NATIVE_PATH
 from coordd_agent.httpserver.protocol import Answers
 from coordd_agent.httpserver.reply import REASON, Reply, settled
 from coordd_agent.httpserver.request import Incoming
@@ -93,7 +93,7 @@ class Audited:
 def _relayed(incoming: Incoming, reply: Reply) -> tuple[dict[str, Any], bool] | None:
     """Return the fields for a request of `coordd.client`, and whether it changes something. Returns
     None for any other request, or if it was refused unread."""
-    if reply.status != 200 or incoming.method != "POST" or unquote(incoming.path.decode("latin-1")) != PATH:
+    if reply.status != 200 or incoming.method != "POST" or unquote(incoming.path.decode("latin-1")) != NATIVE_PATH:
         return None
     try:
         body = decode_local_request(incoming.body).body

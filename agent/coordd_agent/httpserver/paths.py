@@ -9,8 +9,10 @@ import codecs
 import re
 from urllib.parse import unquote_to_bytes
 
-from coordd_agent.consul.errors import HttpError
+from coordd_agent.httpserver.errors import HttpError
 
+NATIVE_PATH = "/v1/coordd/request"
+"""The endpoint that carries the protocol of `coordd.client`."""
 _FIRST = 0x10FF00
 _SHOWN = {_FIRST + byte: "\ufffd" for byte in range(0x80, 0x100)}
 _BROKEN = re.compile(rb"%(?![0-9A-Fa-f]{2})")

@@ -1,6 +1,5 @@
-"""An HTTP reply with Consul's headers, and how it is written."""
+"""HTTP replies and their serialization."""
 
-import gzip as gzip_module
 import re
 import time
 from collections.abc import AsyncIterable, Coroutine, Mapping
@@ -11,21 +10,12 @@ from typing import TypeAlias
 
 import msgspec
 
-from coordd.messages.client import Consistency, ReadResult
-from coordd_agent.consul.endpoint import Answer
-from coordd_agent.consul.errors import HttpError
 from coordd_agent.future import Future
+from coordd_agent.httpserver.errors import HttpError
 
-MIN_GZIP_BYTES = 1400
-"""Bodies that are smaller are not compressed: they would not get much smaller."""
 TEXT = "text/plain; charset=utf-8"
-INDEX = "X-Consul-Index"
 REASON = "X-Coordd-Reason"
 """The header that says which right the token lacks, where Consul's text does not."""
-ABOUT_NO_READ = {INDEX: "1", "X-Consul-KnownLeader": "false", "X-Consul-LastContact": "0"}
-"""Headers of a read that has failed."""
-LEVELS: dict[Consistency, str] = {"default": "leader", "consistent": "consistent", "stale": "stale"}
-"""Consul's name of each consistency level."""
 _LINE_BREAKS = re.compile(r"[\r\n]+")
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 
@@ -77,43 +67,11 @@ def plain(status: int, text: str) -> Reply:
     return of_error(HttpError(status, text))
 
 
-def of_answer(answer: Answer, about: Mapping[str, str], *, pretty: bool = False, gzip: bool = False) -> Reply:
-    body = answer.body
-    if not isinstance(body, bytes | AsyncIterable):
-        body = msgspec.json.encode(body)
-        if pretty:
-            body = msgspec.json.format(body, indent=4) + b"\n"
-    headers = {**about, **answer.headers}
-    if answer.content_type and (body or answer.content_type != "application/json"):
-        headers["Content-Type"] = answer.content_type
-        headers["X-Content-Type-Options"] = "nosniff"
-    if gzip and isinstance(body, bytes) and len(body) >= MIN_GZIP_BYTES:
-        body = gzip_module.compress(body, 1, mtime=0)
-        headers["Content-Encoding"] = "gzip"
-    return Reply(answer.status, body, headers)
-
-
 def of_error(error: HttpError, about: Mapping[str, str] = {}) -> Reply:
     headers = {**about}
     if error.text:
         headers |= {"Content-Type": TEXT, "X-Content-Type-Options": "nosniff"}
     return Reply(error.status, error.text.encode(errors="replace"), headers)
-
-
-def about_read(found: ReadResult, consistency: Consistency, token: str) -> dict[str, str]:
-    headers = {
-        INDEX: str(max(1, found.index)),
-        "X-Consul-KnownLeader": "true" if found.known_leader else "false",
-        "X-Consul-LastContact": str(max(0, found.age_ms)),
-        "X-Consul-Effective-Consistency": LEVELS[consistency],
-        "X-Consul-Query-Backend": "blocking-query",
-    }
-    return headers | about_permissions(found.filtered, token)
-
-
-def about_permissions(filtered: bool, token: str) -> dict[str, str]:
-    """Tell clients that have shown a token if they may not see all results."""
-    return {"X-Consul-Results-Filtered-By-ACLs": "true"} if filtered and token else {}
 
 
 Promised: TypeAlias = Reply | Coroutine[None, None, Reply] | Future[Reply]

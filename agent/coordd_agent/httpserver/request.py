@@ -6,8 +6,8 @@ from typing import Any
 import msgspec
 
 from coordd.quotas import Caller
-from coordd_agent.consul.errors import HttpError
-from coordd_agent.consul.parameters import parse_query
+from coordd_agent.httpserver.errors import HttpError
+from coordd_agent.httpserver.query import parse_query
 from coordd_agent.httpserver.reply import Reply
 
 

@@ -19,7 +19,7 @@ from coordd_agent.catalog.node_ids import is_id
 from coordd_agent.consul.access import logins, policies, tokens
 from coordd_agent.consul.access.tokens import token_document
 from coordd_agent.consul.endpoint import Access, Answer, Endpoint, Json, Parameter, Read, Request
-from coordd_agent.consul.errors import HttpError
+from coordd_agent.httpserver.errors import HttpError
 
 _NEVER = "0001-01-01T00:00:00Z"
 _MAX_CHECKS = 64

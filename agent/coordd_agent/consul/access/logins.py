@@ -35,7 +35,7 @@ from coordd_agent.catalog.node_ids import is_id
 from coordd_agent.consul.access.shared import ACL_WRITE, NOT_FOUND, body, lookup_fault
 from coordd_agent.consul.access.tokens import DAY, MINUTE, token_document
 from coordd_agent.consul.endpoint import ABSENT, Access, Answer, Endpoint, Json, Parameter, Read, Request
-from coordd_agent.consul.errors import HttpError
+from coordd_agent.httpserver.errors import HttpError
 from coordd_agent.services.consul_json import Duration
 
 _MILLISECOND = 10**6

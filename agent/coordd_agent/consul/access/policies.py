@@ -27,7 +27,7 @@ from coordd_agent.consul.access.shared import (
     unknown,
 )
 from coordd_agent.consul.endpoint import ABSENT, Answer, Endpoint, Json, Parameter, Read, Request
-from coordd_agent.consul.errors import HttpError
+from coordd_agent.httpserver.errors import HttpError
 
 _NAME = re.compile(r"[A-Za-z0-9_-]+")
 _LONGEST_NAME = {"Policy": 128, "Role": 256}

@@ -24,7 +24,7 @@ from coordd_agent.consul.access.schemas import (
     AclToken,
 )
 from coordd_agent.consul.endpoint import Access, Answer, Request
-from coordd_agent.consul.errors import HttpError
+from coordd_agent.httpserver.errors import HttpError
 
 T = TypeVar("T")
 Hashed = TypeVar("Hashed", AclPolicy, AclRole, AclToken)

@@ -36,8 +36,8 @@ from coordd_agent.consul.access.shared import (
     with_hash,
 )
 from coordd_agent.consul.endpoint import Answer, Endpoint, Json, Parameter, Read, Request
-from coordd_agent.consul.errors import HttpError
-from coordd_agent.httpserver.reply import ABOUT_NO_READ
+from coordd_agent.consul.replies import ABOUT_NO_READ
+from coordd_agent.httpserver.errors import HttpError
 
 _MICROSECOND, MINUTE, DAY = 1000, 60 * 10**9, 24 * 3600 * 10**9
 _RESERVED = "00000000-0000-0000-0000-0000000000"

@@ -15,11 +15,11 @@ from coordd.messages.command import ServiceDefinition
 from coordd.messages.event import EventInfo, Events, FireEvent, ListEvents, event_id
 from coordd.types import Index
 from coordd_agent.consul.endpoint import Answer, Endpoint, Parameter, Request, Write
-from coordd_agent.consul.errors import HttpError
 from coordd_agent.consul.parameters import read_options
+from coordd_agent.consul.replies import INDEX, about_permissions
 from coordd_agent.consul.schemas import Event
+from coordd_agent.httpserver.errors import HttpError
 from coordd_agent.httpserver.paths import shown
-from coordd_agent.httpserver.reply import INDEX, about_permissions
 
 MAX_BYTES = 512
 """Longest name and payload together. The cluster refuses more."""

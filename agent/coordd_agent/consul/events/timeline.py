@@ -13,8 +13,8 @@ import time
 from coordd.messages.durations import moment, parse_duration
 from coordd.messages.timeline import MAX_ROWS, ListTimeline, Timeline
 from coordd_agent.consul.endpoint import Endpoint, Json, Parameter, Read, Request
-from coordd_agent.consul.errors import HttpError
 from coordd_agent.consul.keys.kv import number
+from coordd_agent.httpserver.errors import HttpError
 
 _ROWS = 100
 

@@ -9,7 +9,7 @@ from coordd.errors import CoorddError
 from coordd.messages.check import CheckSpec
 from coordd_agent.access.local_permissions import judged
 from coordd_agent.consul.endpoint import Access, Request
-from coordd_agent.consul.errors import HttpError
+from coordd_agent.httpserver.errors import HttpError
 from coordd_agent.services.consul_checks import ConsulCheck
 from coordd_agent.services.consul_definitions import IN_REQUESTS, ConsulService
 from coordd_agent.services.registrar import Change

@@ -17,7 +17,6 @@ from coordd_agent.access.local_permissions import (
     require_check_ids,
 )
 from coordd_agent.consul.endpoint import Answer, Endpoint, Parameter, Request
-from coordd_agent.consul.errors import HttpError
 from coordd_agent.consul.host.access import (
     BY_SERVICE,
     FILTERED,
@@ -25,9 +24,10 @@ from coordd_agent.consul.host.access import (
     definition,
     require_takes,
 )
+from coordd_agent.consul.replies import about_permissions
 from coordd_agent.consul.schemas import Check
 from coordd_agent.consul.services import documents
-from coordd_agent.httpserver.reply import about_permissions
+from coordd_agent.httpserver.errors import HttpError
 from coordd_agent.services.consul_checks import STATUSES, ConsulCheck, to_check
 from coordd_agent.services.registrations import (
     LocalCheck,

@@ -16,12 +16,12 @@ from coordd.messages.definition import worst_of
 from coordd.messages.results import status_of
 from coordd_agent.access.local_permissions import judged, may_see_service, require_change, require_registration
 from coordd_agent.consul.endpoint import Access, Answer, Endpoint, Json, Parameter, Request
-from coordd_agent.consul.errors import HttpError
 from coordd_agent.consul.host.access import BY_SERVICE, FILTERED, change_if_allowed, definition, require_takes
 from coordd_agent.consul.parameters import waiting
+from coordd_agent.consul.replies import about_permissions
 from coordd_agent.consul.schemas import AgentService
 from coordd_agent.consul.services import documents
-from coordd_agent.httpserver.reply import about_permissions
+from coordd_agent.httpserver.errors import HttpError
 from coordd_agent.services.consul_definitions import ConsulService, tagged_address_fault, to_service
 from coordd_agent.services.consul_fields import document
 from coordd_agent.services.consul_json import JsonError, parse_bool

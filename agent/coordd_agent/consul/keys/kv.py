@@ -15,11 +15,11 @@ from coordd.errors import DeniedError, InvalidError
 from coordd.messages.command import Done, KvDelete, KvDeleteTree, KvPut, LockGrant
 from coordd.messages.query import Keys, KvGet, KvList, KvPair, KvPairs
 from coordd_agent.consul.endpoint import Answer, Endpoint, Json, Outcome, Parameter, Read, Request, Write
-from coordd_agent.consul.errors import HttpError
 from coordd_agent.consul.locks.session import unknown_session
+from coordd_agent.consul.replies import INDEX
 from coordd_agent.consul.schemas import Key
+from coordd_agent.httpserver.errors import HttpError
 from coordd_agent.httpserver.paths import shown
-from coordd_agent.httpserver.reply import INDEX
 
 MAX_VALUE_BYTES = 512 * 1024
 _PART_S = 10.0

@@ -15,8 +15,8 @@ import msgspec
 
 from coordd.messages.command import Deregister, Expect, KvDelete, KvDeleteTree, KvPut, Look, Register, Step, Thing
 from coordd_agent.consul import tenancy
-from coordd_agent.consul.errors import HttpError
 from coordd_agent.consul.services.registration import Check, Service, check_definition, described_service, uuid_fault
+from coordd_agent.httpserver.errors import HttpError
 from coordd_agent.services.consul_fields import GivenNode, read_node
 from coordd_agent.services.consul_json import JsonError, Unsigned
 

@@ -11,13 +11,13 @@ from coordd.messages.query import KvPair, ReadTransaction, StepError, Transacted
 from coordd.types import Index
 from coordd_agent.cluster.client import understood
 from coordd_agent.consul.endpoint import Answer, Endpoint, Json, Parameter, Request
-from coordd_agent.consul.errors import HttpError
 from coordd_agent.consul.keys import kv, txn_recovery
 from coordd_agent.consul.keys.operations import Operation, TxnOp, operation
 from coordd_agent.consul.locks.session import unknown_session
 from coordd_agent.consul.parameters import read_options
 from coordd_agent.consul.services import documents
 from coordd_agent.consul.services.documents import check
+from coordd_agent.httpserver.errors import HttpError
 from coordd_agent.httpserver.reply import REASON
 from coordd_agent.services.consul_json import JsonError, decode
 

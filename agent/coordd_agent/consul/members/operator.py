@@ -24,8 +24,8 @@ from coordd.services.server_instances import CONSUL_VERSION
 from coordd.types import server_name
 from coordd_agent.consul import schemas
 from coordd_agent.consul.endpoint import Access, Answer, Endpoint, Parameter, Request
-from coordd_agent.consul.errors import HttpError
 from coordd_agent.consul.keys.kv import number
+from coordd_agent.httpserver.errors import HttpError
 from coordd_agent.services.consul_json import (
     JsonError,
     StrictDuration,

@@ -29,9 +29,9 @@ from coordd.services.server_instances import SERVERS
 from coordd_agent.access.local_permissions import may_see_service
 from coordd_agent.catalog.node_ids import is_id, is_part_of_id, of_id
 from coordd_agent.consul.endpoint import Access, Answer, Endpoint, Json, Read, Request
-from coordd_agent.consul.errors import HttpError
 from coordd_agent.consul.filtering import compiled
 from coordd_agent.consul.parameters import cache_age, consistency, read_options
+from coordd_agent.consul.replies import about_read
 from coordd_agent.consul.schemas import CatalogService, Node, NodeWithServices, Service
 from coordd_agent.consul.services import documents
 from coordd_agent.consul.services.registration import (
@@ -55,7 +55,8 @@ from coordd_agent.consul.services.selection import (
     unless_peer,
 )
 from coordd_agent.consul.services.server_service import entries, server_of
-from coordd_agent.httpserver.reply import TEXT, about_read
+from coordd_agent.httpserver.errors import HttpError
+from coordd_agent.httpserver.reply import TEXT
 
 
 async def _datacenters(request: Request) -> Answer:

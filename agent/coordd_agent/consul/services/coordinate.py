@@ -7,9 +7,9 @@ from coordd.messages.coordinate import ORIGIN, Coordinate, coordinate_fault
 from coordd.messages.query import Coordinates, ListCoordinates
 from coordd.services.server_instances import SERVERS
 from coordd_agent.consul.endpoint import ABSENT, Access, Answer, Endpoint, Json, Read, Request
-from coordd_agent.consul.errors import HttpError
 from coordd_agent.consul.schemas import DatacenterCoordinates, NodeCoordinate, Place
 from coordd_agent.consul.services.server_service import entries
+from coordd_agent.httpserver.errors import HttpError
 
 
 class _Update(msgspec.Struct, rename="pascal"):

@@ -8,7 +8,6 @@ from coordd.messages.query import CheckInfo, Checks, Health, HealthEntry, ListCh
 from coordd_agent.catalog.locality import distance
 from coordd_agent.consul import schemas
 from coordd_agent.consul.endpoint import Answer, Endpoint, Json, Parameter, Read, Request
-from coordd_agent.consul.errors import HttpError
 from coordd_agent.consul.schemas import Check
 from coordd_agent.consul.services import documents
 from coordd_agent.consul.services.catalog import named
@@ -27,6 +26,7 @@ from coordd_agent.consul.services.selection import (
     unless_peer,
 )
 from coordd_agent.consul.services.server_service import entries
+from coordd_agent.httpserver.errors import HttpError
 from coordd_agent.httpserver.reply import TEXT
 from coordd_agent.services.consul_json import JsonError, parse_bool
 

@@ -26,12 +26,13 @@ from coordd_agent.cluster.prepared_queries import instances_query
 from coordd_agent.consul import schemas
 from coordd_agent.consul.access.secrets import HIDDEN, visible_secrets
 from coordd_agent.consul.endpoint import Answer, Endpoint, Parameter, Read, Request
-from coordd_agent.consul.errors import HttpError
 from coordd_agent.consul.parameters import read_options
+from coordd_agent.consul.replies import LEVELS
 from coordd_agent.consul.services.documents import health_entry
 from coordd_agent.consul.services.selection import NEAR, by_distance
 from coordd_agent.consul.services.server_service import entries
-from coordd_agent.httpserver.reply import LEVELS, TEXT
+from coordd_agent.httpserver.errors import HttpError
+from coordd_agent.httpserver.reply import TEXT
 from coordd_agent.requests.datacenters import Failover
 from coordd_agent.services.consul_definitions import meta_fault
 from coordd_agent.services.consul_json import JsonError, parse_bool, parse_duration, parse_int

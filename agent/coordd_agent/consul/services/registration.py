@@ -23,7 +23,7 @@ from coordd.messages.validation import MAX_OUTPUT, is_unspecified
 from coordd.services.service import CHECK, Described
 from coordd_agent.catalog.node_ids import is_id
 from coordd_agent.consul import schemas
-from coordd_agent.consul.errors import HttpError
+from coordd_agent.httpserver.errors import HttpError
 from coordd_agent.services.consul_checks import Definition, definition_text, kind_name
 from coordd_agent.services.consul_definitions import NamedPort, weights_fault, with_default_port, with_possible_ports
 from coordd_agent.services.consul_fields import GivenCheck, GivenToCatalog, GivenWithService, document, read, read_node

@@ -26,8 +26,8 @@ from coordd.messages.results import Trouble, Troubles, status_of, trouble_of
 from coordd_agent.consul.caller import REQUEST_S
 from coordd_agent.consul.endpoint import Answer, Endpoint, Json, Request
 from coordd_agent.consul.parameters import read_options
+from coordd_agent.consul.replies import about_read
 from coordd_agent.consul.services.selection import instances_of
-from coordd_agent.httpserver.reply import about_read
 
 _TOGETHER_S = 0.5
 """Requests that a change has woken wait for the next multiple of this time, and share one read. So

@@ -16,8 +16,8 @@ from coordd.expressions.schema import MAX_DEPTH
 from coordd.messages.command import Register, ServiceDefinition
 from coordd_agent.consul import filtering
 from coordd_agent.consul.endpoint import Json
-from coordd_agent.consul.errors import HttpError
 from coordd_agent.consul.filtering import compiled
+from coordd_agent.httpserver.errors import HttpError
 from coordd_agent.services.registrations import register
 from tests.unit.agent.consul.served import Served
 

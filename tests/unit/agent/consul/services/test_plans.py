@@ -11,10 +11,11 @@ import pytest
 from coordd.errors import NoLeaderError
 from coordd.messages.client import Read
 from coordd.messages.command import AclBootstrap, KvPut
+from coordd_agent.consul import replies
 from coordd_agent.consul.application import Application
 from coordd_agent.consul.routes import Routes
 from coordd_agent.consul.services import plans
-from coordd_agent.httpserver import protocol, reply
+from coordd_agent.httpserver import protocol
 from coordd_agent.httpserver.protocol import Connection
 from coordd_agent.httpserver.server import HttpServer
 from coordd_agent.settings import HttpSettings
@@ -73,8 +74,8 @@ async def test_the_reply_to_all_whom_a_change_wakes_is_written_once(
     waiting = [asyncio.ensure_future(served.get(target)) for target in targets]
     await eventually(lambda: served.requests.waiting == len(targets))
     written: list[object] = []
-    write = reply.of_answer
-    monkeypatch.setattr(reply, "of_answer", lambda *given, **named: written.append(given) or write(*given, **named))
+    write = replies.of_answer
+    monkeypatch.setattr(replies, "of_answer", lambda *given, **named: written.append(given) or write(*given, **named))
     await served.cluster.apply(KvPut("a", b"2"))
     got = await asyncio.gather(*waiting)
     assert len(written) == 2
