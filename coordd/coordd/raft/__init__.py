@@ -1,1 +1,1 @@
-"""The consensus core: Raft as a pure function from events to what must be done about them."""
+"""The consensus core: Raft as a deterministic, sans-I/O state machine."""

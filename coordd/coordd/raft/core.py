@@ -1,8 +1,8 @@
 """The consensus core, as one function: `step(event, now) -> Output`.
 
-The core is pure. It has no clock, disk, network or thread, and its only source of chance is the
-`Rng` it is given. The driver (`server/consensus/node.py`) steps it with what has happened, such as a message
-that was received, and then does what the `Output` asks, such as writing entries to the disk.
+The core is sans-I/O. It has no clock, disk, network or thread, and its only source of randomness is
+the injected `Rng`. The driver (`server/consensus/node.py`) steps it with an event, such as a
+received message, and then carries out the `Output`, such as writing entries to disk.
 
 A write at a leader takes four steps:
 
@@ -11,9 +11,9 @@ A write at a leader takes four steps:
     Received(AppendResponse)   -> committed: a majority holds them
     Ticked()                   -> a heartbeat, if nothing else was sent for 60 ms
 
-This module only routes. Each event goes to the module named after its part of the algorithm. Each
-message passes the table of terms first (docs/dev/rules.md, "Messages by term"): a newer term makes this
-server a follower, and a message of an older term is answered with the present one.
+This module only dispatches events to the modules named after the parts of the algorithm. The term
+of each message is checked first (docs/dev/rules.md, "Messages by term"): a newer term makes this
+server a follower, and a message with a stale term is answered with the current term.
 """
 
 from collections.abc import Callable
@@ -90,16 +90,17 @@ class Raft:
         }
 
     def step(self, event: events.Event, now: float) -> Output:
-        """Take one event at monotonic time `now`, in seconds, and return what must be done.
+        """Process one event at monotonic time `now`, in seconds, and return the work for the
+        driver.
 
-        Raises: InvariantError if this server's own data contradict each other. The process must end
-        then.
+        Raises: InvariantError if this server's own data is inconsistent. The process must then
+        exit.
         """
         r = self.replica
         r.out = out = Output()
         self._events[type(event)](event, now)
         if r.promised[1]:
-            r.refilled()  # by what was written, installed, or heard to be committed
+            r.refilled()  # a write, a snapshot or a new commit index may complete the resync
         if r.leading is not None:
             leadership.settle(r, r.leading, now)
         # A commit index alone waits for the next write: losing it is safe (rule 5).
@@ -116,7 +117,8 @@ class Raft:
         return out
 
     def applied(self, index: Index) -> None:
-        """Note that a finished transaction of the state holds everything up to `index`."""
+        """Record that the state machine has applied all entries up to `index` in a finished
+        transaction."""
         log = self.replica.log
         log.applied = max(log.applied, index)
         if log.memory_bytes > self.replica.settings.memory_tail_bytes:
@@ -127,17 +129,19 @@ class Raft:
     def _restarted(self, event: events.Restarted, now: float) -> None:
         r = self.replica
         r.me, r.boot = event.me, event.boot
-        r.forwarded_number = event.boot << 22  # milliseconds: no life sends on so many reads in one
+        r.forwarded_number = event.boot << 22  # boot is in ms, and no boot forwards 2**22 reads per ms
         r.term, r.vote = event.hard_state.term, event.hard_state.vote
         r.saved = HardState(r.term, r.vote, event.hard_state.commit)
         r.log = RaftLog(event.tail, event.tail_previous_term, event.base.index, event.base.term, event.earlier_runs)
         r.log.commit = min(max(event.base.index, event.hard_state.commit), r.log.last)
         r.began = r.log.last_term, r.log.last
-        # Forgotten is only what the log lacks now: a later leader may rightly shorten a log that was whole at the start.
+        # Only entries missing now count as lost: a later leader may legitimately truncate a log
+        # that was complete at boot.
         r.owe(event.promised)
         if event.applied > max(r.log.last, event.promised[1]):
             r.owe((r.term, event.applied))
-        # In a log that forgot there may stand entries that had been replaced, which the state knows nothing of (rule 37).
+        # A rolled-back log may hold entries that were later overwritten, and that the state never
+        # applied (rule 37).
         if not r.refilling:
             r.log.commit = max(r.log.commit, min(event.applied, r.log.last))
         r.log.applied = min(event.applied, r.log.commit)
@@ -149,10 +153,10 @@ class Raft:
         r.configurations_moved()
         r.reset_election(now)
         first = event.boot <= 1 and r.term == 0
-        if not first:  # an earlier life may have answered a heartbeat before its term was durable
+        if not first:  # the previous boot may have answered a heartbeat before its term was durable
             r.ignore_votes_until = now + r.settings.election_timeout
         if r.configurations and all(voter_sets_of(known) == ((r.me,),) for _, known in r.configurations):
-            r.election_due = now  # a cluster that was never of more than one has nobody to wait for
+            r.election_due = now  # a cluster that has only ever had this voter need not wait
         r.log_event(
             "started" if first else "restarted", last=r.log.last, applied=event.applied, promised=event.promised[1]
         )
@@ -179,13 +183,13 @@ class Raft:
             election.own_vote_durable(r, now)
 
     def _state_lost(self, event: events.StateLost, now: float) -> None:
-        """Hand leadership over, because a leader answers from its state. If nobody can take over,
-        the next housekeeping steps down."""
+        """Transfer leadership, because a leader serves requests from its state. If there is no
+        successor, the next housekeeping steps down."""
         self.replica.stateless = True
         leadership.transfer(self.replica, events.TransferRequested(), now)
 
     def _state_restored(self, event: events.StateRestored, now: float) -> None:
-        """Answer from a state again that was fetched from the leader. What a leader has applied is
+        """Resume serving with a state fetched from the leader. Everything a leader has applied is
         committed."""
         r = self.replica
         invariant(event.index <= r.log.durable, "a state beyond the own log", index=event.index)
@@ -203,7 +207,7 @@ class Raft:
         self.replica.out.transfer = leadership.transfer(self.replica, event, now)
 
     def _peer_unreachable(self, event: events.PeerUnreachable, now: float) -> None:
-        """Stop streaming to a follower: what was sent to it is probably lost."""
+        """Fall back to probing the follower: in-flight appends are probably lost."""
         leading = self.replica.leading
         progress = leading.peers.get(event.peer) if leading else None
         if progress is not None and progress.state is ProgressState.REPLICATE:
@@ -219,7 +223,7 @@ class Raft:
     # --- messages -----------------------------------------------------------------------------------------------------
 
     def _received(self, event: events.Received, now: float) -> None:
-        """Apply the table of terms, then call the handler of the message."""
+        """Check the message's term, then dispatch it to its handler."""
         r = self.replica
         message = event.message
         if message.receiver != r.me:
@@ -232,8 +236,8 @@ class Raft:
         self._messages[type(message)](message, now)
 
     def _meet_newer_term(self, message: RaftMessage, now: float) -> bool:
-        """Adopt the term of a message, if its sender is entitled to it. Returns False if the
-        message must be ignored."""
+        """Adopt the message's newer term where Raft requires it. Return False if the message must
+        be ignored."""
         r = self.replica
         match message:
             case AppendEntries() | Heartbeat() | InstallSnapshot():
@@ -244,7 +248,7 @@ class Raft:
                 if not message.pre:
                     r.follow(message.term, None, now)
             case VoteResponse(pre=True, granted=True):
-                pass  # it names the term asked about, which nobody has yet
+                pass  # carries the proposed term, which no server has entered yet
             case TimeoutNow():
                 return False
             case _:
@@ -252,8 +256,8 @@ class Raft:
         return True
 
     def _answer_older_term(self, message: RaftMessage) -> None:
-        """Tell a leader or candidate of an older term the present one. Without an answer it would
-        never catch up (rule 22)."""
+        """Send the current term to a stale leader or candidate, which otherwise would never catch
+        up (rule 22)."""
         r = self.replica
         match message:
             case AppendEntries() | Heartbeat() | InstallSnapshot():

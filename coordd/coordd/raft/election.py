@@ -1,18 +1,19 @@
-"""Leader election (thesis 3.4), with pre-votes (9.6) and campaigns by order (3.10).
+"""Leader election (thesis 3.4), with PreVote (9.6) and leadership transfer (3.10).
 
-With an election timeout of 300 ms and servers s1, s2 and s3, of which s1 leads and fails at 0 ms:
+With an election timeout of 300 ms and servers s1, s2 and s3, where the leader s1 fails at 0 ms:
 
-1. s2 and s3 each wait for a random time from 300 to 600 ms after the last heartbeat. For the first
-   300 ms they also ignore vote requests, so that no other server can depose a leader that works.
-2. At 380 ms the timer of s2 rings. It sends a *pre-vote*: "would you vote for me in term 8?". It
-   doesn't change its own term, so a server that was cut off does no harm when it comes back.
-3. s3 has heard no leader for 300 ms, and the log of s2 is as long as its own, so it grants the
-   pre-vote. Two of three servers agree: s2 begins term 8, votes for itself and asks for real votes.
-4. s3 writes its vote to the disk and answers. Once the vote of s2 is on its own disk too, s2 leads.
+1. s2 and s3 each wait a random 300 to 600 ms after the last heartbeat. For the first
+   300 ms they also ignore vote requests, so that no server can depose a healthy leader
+   (leader stickiness, 4.2.3).
+2. At 380 ms the timer of s2 fires. It sends a *pre-vote*: "would you vote for me in term 8?". It
+   doesn't change its own term, so a partitioned server is not disruptive when it rejoins.
+3. s3 has not heard from a leader for 300 ms, and the log of s2 is up to date, so it grants the
+   pre-vote. Two of three servers agree: s2 starts term 8, votes for itself and requests real votes.
+4. s3 persists its vote and responds. Once its own vote is durable too, s2 becomes leader.
 
-If no connection to s1 can be made, its process has ended. Then s2 and s3 need not wait that long:
-see `_probe_leader`. A leader that hands over sends `TimeoutNow`, and its successor begins with step
-3 at once.
+If s1 accepts no connections, its process has probably exited, and s2 and s3 campaign sooner: see
+`_probe_leader`. In a leadership transfer the leader sends `TimeoutNow`, and its successor skips the
+pre-vote.
 """
 
 from coordd.messages.peer import RequestVote, TimeoutNow, VoteResponse
@@ -23,15 +24,15 @@ from coordd.raft.replica import Replica
 from coordd.types import Term
 
 _TURNS_SHARE = 0.1
-"""Share of the least election timeout that one campaign usually takes. The next follower's turn
-comes after it."""
+"""Typical duration of a campaign, as a fraction of the minimum election timeout. Followers campaign
+in successive slots of this length."""
 _FIRST_TURN = 0.5
-"""The first follower waits for half a turn, because others may have heard the leader a moment
+"""The first follower waits half a slot, because others may have heard from the leader slightly
 later."""
 
 
 def tick(r: Replica, now: float, *, leader_gone: bool = False) -> None:
-    """Campaign if the election timer has run out and this server may lead."""
+    """Campaign if the election timer has expired and this server is eligible."""
     if r.leader is not None and now >= r.leader_probe_due:
         _probe_leader(r, now, gone=leader_gone)
     if now < r.election_due:
@@ -39,54 +40,57 @@ def tick(r: Replica, now: float, *, leader_gone: bool = False) -> None:
     r.reset_election(now)
     r.timeouts_without_leader += 1
     if r.role is Role.CANDIDATE and r.persisted < r.sequence:
-        return  # nobody was asked yet: the disk has not taken the vote, and a newer term would only wait behind it
+        return  # no request is out yet: the vote is not durable, and a newer term would only queue after it
     if _promotable(r):
         _ask_for_pre_votes(r, now)
         _try_again_soon(r, now)
 
 
 def _probe_leader(r: Replica, now: float, *, gone: bool) -> None:
-    """Shorten the election timer if no connection to the silent leader can be made.
+    """Shorten the election timer if the silent leader accepts no connections.
 
-    A timer must allow for leaders that are only slow. One whose process has ended needs no such
-    patience, so followers campaign as soon as their promise to it has ended, one after the other.
+    The normal timeout must tolerate a slow leader. If the leader's process has exited, followers
+    campaign one after another as soon as the lease they granted it expires.
     """
     if gone and not r.leader_gone:
         voters = sorted({server for voters in r.voter_sets for server in voters if server != r.leader})
-        place = voters.index(r.me) if r.me in voters else len(voters)
-        turn = (_FIRST_TURN + place + r.rank * len(voters)) * _TURNS_SHARE * r.settings.election_timeout
-        r.election_due = min(r.election_due, now + turn)
+        position = voters.index(r.me) if r.me in voters else len(voters)
+        delay = (_FIRST_TURN + position + r.rank * len(voters)) * _TURNS_SHARE * r.settings.election_timeout
+        r.election_due = min(r.election_due, now + delay)
     r.leader_gone = gone
     r.leader_probe_due = now + r.settings.heartbeat_interval
 
 
 def _try_again_soon(r: Replica, now: float) -> None:
-    """Draw a short timer after a failed campaign against a leader that has ended. Nobody ignores
-    vote requests any more, so the timer only has to keep two candidates apart."""
+    """Set a short random timer after a failed campaign to replace a dead leader. Stickiness has
+    expired everywhere, so the timer only has to avoid split votes."""
     if r.leader_gone and r.role in (Role.PRE_CANDIDATE, Role.FOLLOWER):
         r.election_due = now + r.election_timeout * max(_TURNS_SHARE, r.rng.random())
 
 
 def _promotable(r: Replica) -> bool:
-    """Return whether this server may campaign. A learner may not (rule 26), nor may a server whose
-    disk has lost entries (rule 111), that lacks committed ones (rule 112), or that can't lead."""
-    whole = not r.refilling and r.log.last >= r.freshness.commit
-    return (r.is_voter or r.is_leaving) and whole and _may_lead(r)
+    """Return whether this server may campaign.
+
+    It may not if it is a learner (rule 26), has lost acked entries (rule 111), lacks committed
+    entries (rule 112), or fails `_may_lead`.
+    """
+    log_complete = not r.refilling and r.log.last >= r.freshness.commit
+    return (r.is_voter or r.is_leaving) and log_complete and _may_lead(r)
 
 
 def _may_lead(r: Replica) -> bool:
     """Return whether this server may become leader.
 
-    A server that is installing a snapshot may not. A server without a state may, but only after
-    several election timeouts without a leader: it may be the only one with a complete log. It then
-    brings the others up to date, and hands over to the first of them that has a state.
+    A server that is installing a snapshot may not. A server that has lost its state may, but only
+    after several election timeouts without a leader, since it may have the only complete log. It
+    then catches the others up, and transfers leadership to the first one that has a state.
     """
     return not r.installing and (not r.stateless or r.without_leader_for_long)
 
 
 def _ask_for_pre_votes(r: Replica, now: float) -> None:
-    """Ask for pre-votes. They name the next term, and this server's own term stays (rule 18)."""
-    r.transfer_campaign = False  # an order to campaign is good for one try
+    """Request pre-votes for the next term, without changing this server's term (rule 18)."""
+    r.transfer_campaign = False  # TimeoutNow is valid for one attempt only
     r.change_role(Role.PRE_CANDIDATE, None)
     r.votes[r.me] = True
     _ask_for_votes(r, r.term + 1, pre=True)
@@ -96,18 +100,20 @@ def _ask_for_pre_votes(r: Replica, now: float) -> None:
 def _campaign(r: Replica, now: float) -> None:
     r.term += 1
     r.vote = r.me
-    heard = r.votes
+    pre_votes = r.votes
     r.change_role(Role.CANDIDATE, None)
     r.reset_election(now)
     r.campaign_began = now
-    if r.leader_gone and r.last_leader is not None and r.last_leader not in heard:
-        r.votes[r.last_leader] = False  # unless it answers after all: who shares the other votes is to know it at once
+    if r.leader_gone and r.last_leader is not None and r.last_leader not in pre_votes:
+        r.votes[r.last_leader] = (
+            False  # count the dead leader as a rejection unless it responds, to detect a split vote early
+        )
     _ask_for_votes(r, r.term, pre=False)
 
 
 def _ask_for_votes(r: Replica, term: Term, *, pre: bool) -> None:
-    """Ask all other voters. A request for a real vote leaves only when this server's term, vote and
-    log are durable (rule 109)."""
+    """Send RequestVote to all other voters. A real request is sent only once this server's term,
+    vote and log are durable (rule 109)."""
     send = r.send if pre else r.send_after_persist
     for server in sorted({server for voters in r.voter_sets for server in voters if server != r.me}):
         send(RequestVote(term, r.me, server, r.log.last, r.log.last_term, pre, r.transfer_campaign))
@@ -129,14 +135,14 @@ def handle_timeout_now(r: Replica, message: TimeoutNow, now: float) -> None:
 
 
 def ignores_vote_requests(r: Replica, message: RequestVote, now: float) -> bool:
-    """Return whether this server must not vote because it heard a leader too recently (rule 25).
+    """Return whether leader stickiness makes this server ignore the request, like etcd's `inLease`
+    (rule 25).
 
-    A vote request that the leader itself has ordered is never ignored (rules 24, 88). Otherwise the
-    promise is one in time, on which the leader's lease rests. It holds whatever this server has
-    learned since of terms and leaders. After a restart it holds for one election timeout, because
-    an earlier life of this server may have promised something (rule 61). Beyond the promised time,
-    requests are ignored only to spare a slow leader an election, so not if no connection to it can
-    be made.
+    A request that is part of a leadership transfer is never ignored (rules 24, 88). Otherwise the
+    leader's lease depends on this server not voting for a fixed time, regardless of any terms or
+    leaders it learns of meanwhile. After a restart it does not vote for one election timeout,
+    because the previous boot may have granted a lease (rule 61). Once the lease has expired,
+    stickiness only protects a slow leader, so it is skipped if the leader is unreachable.
     """
     if message.transfer:
         return False
@@ -147,16 +153,16 @@ def ignores_vote_requests(r: Replica, message: RequestVote, now: float) -> bool:
 
 
 def handle_request(r: Replica, message: RequestVote, now: float) -> None:
-    """Answer a request for a vote or a pre-vote. The core has adopted the term of a real one
-    already.
+    """Respond to a vote or pre-vote request. The core has already adopted the term of a real
+    request.
 
-    A candidate that holds everything that this server's disk has lost may get the vote: perhaps
-    nobody else can give the entries back (rule 111).
+    A server that has lost acked entries may vote for a candidate that holds all of them: that
+    candidate may be the only server that can restore them (rule 111).
     """
-    repeated = not message.pre and r.vote == message.sender  # promises nothing new
-    listens = repeated or not ignores_vote_requests(r, message, now)
-    able = not r.lacks_acknowledged_entries(message.last_index, message.last_term) and listens
-    granted = able and _may_vote(r, message) and _up_to_date(r, message)
+    repeated = not message.pre and r.vote == message.sender  # granting the same vote again is safe
+    considered = repeated or not ignores_vote_requests(r, message, now)
+    eligible = not r.lacks_acknowledged_entries(message.last_index, message.last_term) and considered
+    granted = eligible and _may_vote(r, message) and _up_to_date(r, message)
     if not granted:
         reject(r, message)
         return
@@ -167,36 +173,38 @@ def handle_request(r: Replica, message: RequestVote, now: float) -> None:
 
 
 def _may_vote(r: Replica, message: RequestVote) -> bool:
-    """Return whether this server has a vote left in this term. The same candidate gets the vote
-    again, since the answer may have been lost (rule 15)."""
+    """Return whether this server can still vote in this term. The same candidate gets the vote
+    again, since the response may have been lost (rule 15)."""
     if message.pre and message.term > r.term:
         return True
     return r.vote == message.sender or (r.vote is None and r.leader is None)
 
 
 def _up_to_date(r: Replica, message: RequestVote) -> bool:
-    """Return whether the candidate's log is at least as complete as this one (rule 14).
+    """Return whether the candidate's log is at least as up to date as this server's (rule 14).
 
-    It is not if it ends before an entry that a leader has said to be committed: the candidate's
-    server, or one that votes for it, may have been put back to an older disk (rule 112)."""
+    A log that ends before a known commit index never is: the disk of the candidate, or of one of
+    its voters, may have been rolled back (rule 112).
+    """
     if message.last_index < r.freshness.commit:
         return False
     return (message.last_term, message.last_index) >= (r.log.last_term, r.log.last)
 
 
 def reject(r: Replica, message: RequestVote) -> None:
-    """Refuse the vote, and tell the present term. Without an answer a candidate could not catch up
-    (rule 22)."""
+    """Reject the vote request with the current term, so that a stale candidate can catch up (rule
+    22)."""
     r.send_after_persist(VoteResponse(r.term, r.me, message.sender, False, message.pre))
 
 
 def handle_response(r: Replica, message: VoteResponse, now: float) -> None:
-    """Count a vote if it answers this very campaign. Pre-votes and votes are never mixed (rule 19)."""
+    """Count a vote if it belongs to the current campaign. Pre-votes and votes are never mixed (rule
+    19)."""
     if r.role is Role.PRE_CANDIDATE and message.granted and not message.pre and r.vote == r.me:
         r.timing.late_vote(now - r.campaign_began)
-    asked = {Role.PRE_CANDIDATE: True, Role.CANDIDATE: False}.get(r.role)
+    expects_pre_vote = {Role.PRE_CANDIDATE: True, Role.CANDIDATE: False}.get(r.role)
     expected_term = r.term + 1 if message.pre and message.granted else r.term
-    if asked is None or message.pre is not asked or message.term != expected_term:
+    if expects_pre_vote is None or message.pre is not expects_pre_vote or message.term != expected_term:
         return
     r.votes[message.sender] = message.granted
     r.learn_absent(message.absent)

@@ -1,7 +1,7 @@
-"""What can happen to the consensus core. `core.Raft.step` takes one event at a time.
+"""Input events of the consensus core. `core.Raft.step` takes one at a time.
 
-Events are facts of the past and requests, as frozen data. None has a time: the driver hands `now`
-to `step`. `output.py` says what the driver must do afterwards.
+Events are immutable notifications and requests. They carry no timestamp: the driver passes `now` to
+`step`. `output.py` describes what the driver must do afterwards.
 """
 
 from typing import TypeAlias
@@ -25,31 +25,29 @@ from coordd.types import (
 
 
 class Received(msgspec.Struct, frozen=True):
-    """A message from a server whose key the transport has checked. Messages of other clusters never
-    get here."""
+    """A message from a peer that the transport has authenticated. Messages from other clusters
+    never get here."""
 
     message: RaftMessage
 
 
 class Ticked(msgspec.Struct, frozen=True):
-    """Time has passed. Due at `Output.next_deadline` at the latest, and harmless at any other
-    moment."""
+    """A timer tick. Required by `Output.next_deadline`, and harmless at any other time."""
 
     disk_stalled: bool = False
     """Whether the oldest write is still not durable after half an election timeout (rule 99)."""
     leader_gone: bool = False
-    """Whether no connection to the leader can be made, because its process has probably ended."""
+    """Whether the leader accepts no connections, so that its process has probably exited."""
 
 
 class Proposed(msgspec.Struct, frozen=True):
-    """Commands of clients, encoded as entries. They are accepted or refused as a whole."""
+    """Client commands, encoded as entries. They are accepted or rejected together."""
 
     entries: list[bytes]
 
 
 class ReadRequested(msgspec.Struct, frozen=True):
-    """A linearizable read asks up to which index the state must be applied. `read` is the driver's
-    number for it."""
+    """A ReadIndex request for a linearizable read. `read` is the driver's id for it."""
 
     read: int
 
@@ -61,7 +59,7 @@ class Persisted(msgspec.Struct, frozen=True):
 
 
 class EntriesRead(msgspec.Struct, frozen=True):
-    """The answer to `ReadEntries`. `slice` is None if the entries are compacted."""
+    """The result of `ReadEntries`. `slice` is None if the entries have been compacted."""
 
     peer: ServerId
     session: int
@@ -71,13 +69,14 @@ class EntriesRead(msgspec.Struct, frozen=True):
 
 
 class CompactionAsked(msgspec.Struct, frozen=True):
-    """The driver would like to drop the log up to `index`. `Output.compact` says how far it may."""
+    """The driver wants to compact the log up to `index`. `Output.compact` returns the permitted
+    index."""
 
     index: Index
 
 
 class Compacted(msgspec.Struct, frozen=True):
-    """The log was dropped up to `base.index`, inclusive, and that is durable."""
+    """The log has been durably compacted up to and including `base.index`."""
 
     base: Base
 
@@ -91,7 +90,7 @@ class SnapshotSent(msgspec.Struct, frozen=True):
 
 
 class SnapshotFailed(msgspec.Struct, frozen=True):
-    """The driver has given up making or sending the snapshot."""
+    """The driver failed to build or send the snapshot."""
 
     peer: ServerId
     session: int
@@ -107,18 +106,18 @@ class SnapshotReceived(msgspec.Struct, frozen=True):
 
 
 class SnapshotInstalled(msgspec.Struct, frozen=True):
-    """Log and state begin at this snapshot now, and that is durable."""
+    """The snapshot has durably replaced the log and the state."""
 
     snapshot: SnapshotMeta
 
 
 class StateLost(msgspec.Struct, frozen=True):
-    """The state is damaged. Until it is replaced, this server neither leads nor answers clients."""
+    """The state is corrupt. Until it is replaced, this server neither leads nor serves clients."""
 
 
 class StateRestored(msgspec.Struct, frozen=True):
-    """A state that the leader had applied up to `index` has taken the place of the lost one. The
-    log has this entry, and it is durable."""
+    """The lost state has been replaced by the leader's state as of `index`. That entry is durable
+    in the local log."""
 
     index: Index
 
@@ -130,7 +129,7 @@ class PeerConnected(msgspec.Struct, frozen=True):
 
 
 class PeerUnreachable(msgspec.Struct, frozen=True):
-    """Messages to the server were dropped, so what was on its way is probably lost."""
+    """Messages to the peer were dropped, so in-flight appends are probably lost."""
 
     peer: ServerId
 
@@ -140,7 +139,8 @@ class AddServer(msgspec.Struct, frozen=True):
 
     member: Member
     replaces: ServerId | None = None
-    """A member that leaves when the new one is promoted, or at once if it is a learner."""
+    """A member to remove when the new one is promoted, or immediately if that member is a
+    learner."""
 
 
 class RemoveServers(msgspec.Struct, frozen=True):
@@ -157,8 +157,8 @@ class PromoteServer(msgspec.Struct, frozen=True):
 
 
 class ReplaceVoter(msgspec.Struct, frozen=True):
-    """Exchange a voter and a standby in one joint change. The number of voters stays, and the old
-    voter is still a member when it comes back."""
+    """Swap a voter and a standby in one joint change. The number of voters is unchanged, and the
+    old voter remains a member."""
 
     voter: ServerId
     standby: ServerId
@@ -184,7 +184,7 @@ Change: TypeAlias = AddServer | RemoveServers | PromoteServer | ReplaceVoter | M
 
 
 class ChangeRequested(msgspec.Struct, frozen=True):
-    """An operator wants other members."""
+    """An operator requests a membership change."""
 
     change: Change
     force: bool = False
@@ -192,14 +192,14 @@ class ChangeRequested(msgspec.Struct, frozen=True):
 
 
 class TransferRequested(msgspec.Struct, frozen=True):
-    """Hand leadership over. None lets the core choose the best follower."""
+    """Transfer leadership. With no target, the core chooses the best follower."""
 
     target: ServerId | None = None
 
 
 class Bootstrapped(msgspec.Struct, frozen=True):
-    """The founding servers have agreed on this configuration. Only a server with an empty log that
-    has never voted takes it."""
+    """The bootstrapping servers have agreed on this initial configuration. A server accepts it only
+    if its log is empty and it has never voted."""
 
     configuration: Configuration
     campaigns: bool = True
@@ -207,26 +207,26 @@ class Bootstrapped(msgspec.Struct, frozen=True):
 
 
 class Restarted(msgspec.Struct, frozen=True):
-    """What the disk remembers. The first event of a core, and the only one of its kind."""
+    """The persistent state at startup. It is the first event of a core, and occurs only once."""
 
     me: ServerId
     boot: int
-    """Number of this start, from 1 and rising, below 2**42."""
+    """The boot id: starts at 1, increases with every start, and is below 2**42."""
     hard_state: HardState
     base: Base
     tail: LogSlice
-    """The newest entries, as many as memory may hold. The last one is the end of the log."""
+    """The newest entries, as many as fit in memory, up to the end of the log."""
     tail_previous_term: Term
     """Term of the entry before the tail."""
     earlier_runs: tuple[TermRun, ...]
     """Terms of the entries between the base and the tail, as runs (rule 38)."""
     configurations: tuple[tuple[Index, Configuration], ...]
-    """Every configuration behind the base, with the index of its entry."""
+    """Every configuration after the base, with the index of its entry."""
     applied: Index
-    """What the state has applied."""
+    """The applied index of the state machine."""
     promised: End = (0, 0)
-    """The end of what this server has once acknowledged. If the log ends earlier, the disk has lost
-    entries (rule 111)."""
+    """The (term, index) of the last entry that this server has ever acked. If the log ends earlier,
+    the disk has lost entries (rule 111)."""
 
 
 Event: TypeAlias = (

@@ -1,18 +1,18 @@
-"""Limits how much may be on its way to one follower, learned from round trips (rules 42, 46, 47).
-Pure.
+"""Per-follower flow control: an in-flight window that adapts to round-trip times (rules 42, 46,
+47). Pure.
 
-With a window that is too small, a long line stays empty. With one that is too large, entries wait
-in a queue, and heartbeats behind them. So the window is tried out, once a round trip:
+A window that is too small underuses a high-latency link. One that is too large builds a queue,
+which also delays heartbeats. So the window is adjusted once per round trip:
 
-- It grows if entries had to wait for room, and the quickest append of the round came back about as
-  fast as ever. With 20 ms as the quickest round trip, up to 35 ms counts as fast.
-- It shrinks if even the quickest append took 50 ms or more: that one must have waited in a queue.
-- Every ten seconds one round uses the smallest window. Otherwise a queue that the window itself has
-  made would be taken for the length of the line.
+- It grows if it was full and the fastest append of the round was close to the base RTT. With a base
+  RTT of 20 ms, that means up to 35 ms.
+- It shrinks if even the fastest append took 50 ms or more, which indicates queueing.
+- Every ten seconds one round uses the minimum window. Otherwise queueing caused by the window
+  itself would be mistaken for link latency.
 
-The number of messages is what is learned. The limit in bytes keeps its proportion to it.
+The window is counted in messages. The byte limit scales in proportion.
 
-Invariants: least <= limit <= most. An empty window is never full. Each append costs constant work.
+Invariants: minimum <= limit <= maximum. An empty window is never full. Each append costs O(1).
 """
 
 from collections import deque
@@ -20,15 +20,14 @@ from collections import deque
 from coordd.types import Index
 
 _NEAR, _QUEUED = 1.75, 2.5
-"""Multiples of the quickest round trip. A disk that writes in groups lets an append wait for the
-group before its own, so twice the time is not yet a queue. `tests/bench/window.py` found the
-values."""
+"""Multiples of the base RTT. With group commit an append waits for the previous batch, so twice the
+RTT does not yet indicate queueing. The values come from `tests/bench/window.py`."""
 _JITTER = 0.001
-"""Seconds by which a busy process may be late without a queue being the reason."""
+"""Scheduling delay, in seconds, that is not counted as queueing."""
 _SHRINK = 0.75
 _GROW = 1.125
 _MEMORY_SECONDS = 10.0
-"""After ten to twenty seconds an old measure is forgotten, because lines change."""
+"""An RTT sample expires after ten to twenty seconds, because network paths change."""
 _NEVER = float("inf")
 
 
@@ -56,28 +55,27 @@ class Window:
     )
 
     def __init__(self, minimum: int, maximum: int, max_bytes: int, append_bytes: int) -> None:
-        """Allow from `minimum` to `maximum` appends and `max_bytes` at most. `append_bytes` is the size
-        of the largest append: `minimum` of those always fit."""
+        """Allow `minimum` to `maximum` appends, and at most `max_bytes`. `append_bytes` is the
+        maximum size of an append; `minimum` such appends always fit."""
         self.minimum = min(minimum, maximum)
         self._min_bytes = self.minimum * append_bytes
         self._maximum = maximum
         self._max_bytes = max_bytes
         self._slots: deque[tuple[Index, int, float]] = deque()
-        """(last index, bytes, when it was sent) of each append that is not acknowledged."""
+        """(last index, bytes, send time) of each unacknowledged append."""
         self._bytes = 0
         self._cleared_to: Index = 0
-        """The last index that was on its way when the window was cleared. Entries up to here may be
-        sent twice. An acknowledgement does not say which of the two it is for, so it measures
-        nothing (Karn's rule in TCP)."""
+        """The last in-flight index when the window was cleared. Entries up to here may be
+        retransmitted, so their acks are ambiguous and are not sampled (Karn's algorithm in TCP)."""
         self._held = False
-        """Whether entries had to wait for room in this round."""
+        """Whether a full window held back entries in this round."""
         self._doubling = True
-        """Whether the window still doubles, because nothing has queued yet."""
+        """Whether the window is in slow start: it doubles until queueing is first seen."""
         self._resume = 0.0
-        """The limit to return to after a round with the smallest window. 0 at other times."""
+        """The limit to restore after a round with the minimum window, otherwise 0."""
         self._base = self._newest_base = self._quickest = _NEVER
-        """Quickest round trips: the one that counts, that of the present ten seconds, that of this
-        round."""
+        """Minimum RTTs: the base in use, the minimum of the current ten seconds, and the minimum of
+        this round."""
         self._forget_at = self._round_began = float("-inf")
         self._set(self.minimum)
 
@@ -86,7 +84,7 @@ class Window:
         return len(self._slots) >= self.limit or self._bytes >= self._limit_bytes
 
     def hold(self) -> None:
-        """Note that entries wait for room."""
+        """Record that the full window is holding back entries."""
         self._held = True
 
     def sent(self, last: Index, size: int, now: float) -> None:
@@ -94,7 +92,7 @@ class Window:
         self._bytes += size
 
     def acknowledged(self, index: Index, now: float) -> None:
-        """Free the room of all appends up to `index`."""
+        """Release the slots of all appends up to `index`."""
         last, sent = 0, 0.0
         while self._slots and self._slots[0][0] <= index:
             last, size, sent = self._slots.popleft()
@@ -105,19 +103,19 @@ class Window:
                 self._end_round(now)
 
     def overdue(self, now: float, limit: float) -> bool:
-        """Return whether the oldest append has been on its way for longer than `limit` seconds
-        (rule 47)."""
+        """Return whether the oldest append has been in flight for more than `limit` seconds (rule
+        47)."""
         return bool(self._slots) and now - self._slots[0][2] > limit
 
     def clear(self) -> None:
-        """Forget what is on its way, and keep what was learned."""
+        """Drop all in-flight appends, but keep the limit and the RTT estimates."""
         if self._slots:
             self._cleared_to = max(self._cleared_to, self._slots[-1][0])
         self._slots.clear()
         self._bytes = 0
 
     def _end_round(self, now: float) -> None:
-        """Judge the window: the first append that was sent in this round has come back."""
+        """Resize the window. Called when the first append sent in this round is acked."""
         quickest, held = self._quickest, self._held
         self._quickest, self._held, self._round_began = _NEVER, False, now
         self._newest_base = min(self._newest_base, quickest)

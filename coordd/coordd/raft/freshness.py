@@ -1,18 +1,19 @@
-"""Tells a follower since when it knows what is committed (rule 63). Pure.
+"""Bounds the staleness of a follower's commit index (rule 63). Pure.
 
-A stale read shows its age, so a follower must know how old its knowledge is. It can't count from
-the arrival of a heartbeat, which may have been on its way for long. So it counts from an answer of
-its own that the heartbeat names:
+A stale read reports its age, so a follower must know how old its commit index is. It can't measure
+from the arrival of a heartbeat, which may have been delayed. It measures from its own earlier
+response, which the heartbeat echoes:
 
     at 1,000 ms   the follower answers heartbeat 7
     at 1,060 ms   the leader, which has that answer, sends heartbeat 8: "commit index 42, heard 7"
-    at 3,000 ms   the follower reads heartbeat 8, because its process was asleep
+    at 3,000 ms   the follower reads heartbeat 8, because its process was paused
 
-Heartbeat 8 was sent after the answer to heartbeat 7. So everything that was committed before 1,000
-ms has an index of 42 at most. If the leader itself could not prove that it was the only one, it
-adds since when it could not. Answers of an earlier life of this server prove nothing.
+Heartbeat 8 was sent after the response to heartbeat 7, so everything committed before 1,000 ms has
+an index of at most 42. A leader without a valid lease also sends the time since its leadership was
+last confirmed. Responses from an earlier boot of this server prove nothing.
 
-Invariants: `at` never falls. What was committed anywhere before `at` is not above `commit`.
+Invariants: `at` never decreases. No entry committed anywhere before `at` has an index above
+`commit`.
 """
 
 from collections import deque
@@ -21,14 +22,14 @@ from coordd.messages.peer import Heartbeat
 from coordd.types import Index, Term
 
 _APART = 0.05
-"""Seconds between the answers that are remembered, beside the newest one. Heartbeats for reads may
-follow each other so fast that hundreds are on their way to a follower far away."""
+"""Minimum seconds between recorded responses, except the newest. Reads can trigger heartbeats so
+often that hundreds are in flight to a distant follower."""
 _ANSWERS_KEPT = 64
 """With 50 ms between them, a heartbeat and the answer that it names may be three seconds apart."""
 
 
 class Freshness:
-    """What this server knows about the commit index, and since when. Mutable."""
+    """The latest known commit index, and the time at which it was current. Mutable."""
 
     def __init__(self) -> None:
         self.commit: Index = 0
@@ -37,12 +38,11 @@ class Freshness:
         self._term: Term = 0
         """The term of the heartbeats in `_answers`."""
         self._answers: deque[tuple[int, float]] = deque(maxlen=_ANSWERS_KEPT)
-        """(number of a heartbeat, when it was answered), rising. The newest answer is always the
-        last one."""
+        """(heartbeat round, response time), ascending. The newest response is always included."""
 
     def heard(self, message: Heartbeat, boot: int, now: float) -> None:
-        """Take in a heartbeat of the current leader, which is answered in the same step. `boot` is
-        the number of this server's present life."""
+        """Record a heartbeat from the current leader, which is answered in the same step. `boot` is
+        this server's boot id."""
         answers = self._answers
         if message.term != self._term:
             self._term = message.term

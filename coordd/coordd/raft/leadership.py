@@ -1,14 +1,14 @@
-"""What a leader does: take office, send heartbeats, decide what is committed, and hand over.
+"""The leader role: heartbeats, CheckQuorum, commitment and leadership transfer.
 
-A leader appends an entry of its own at once, because it may commit entries of earlier terms only
-together with one of its own term (thesis 3.6.2). Once an interval (60 ms) it checks that a majority
-has answered within the election timeout, and steps down otherwise: another server may lead by then.
+A new leader immediately appends a no-op, because it may commit entries of earlier terms only
+together with one of its own term (thesis 3.6.2). Every heartbeat interval (60 ms) it checks that a
+quorum has responded within the election timeout. If not, it steps down, since another server may be
+leader by then.
 
-It hands over in three steps. It refuses new proposals, brings its successor up to date, and then
-tells it to campaign at once (`TimeoutNow`). If that has not worked after an election timeout, it
-leads on.
+A leadership transfer has three steps: reject new proposals, catch the successor up, and send it
+`TimeoutNow`. The transfer is aborted after one election timeout.
 
-Everything that a leader has stands in `Replica.leading`, and ends with it.
+All leader-only state is in `Replica.leading`, and is discarded on stepping down.
 """
 
 from collections import defaultdict
@@ -23,11 +23,11 @@ from coordd.raft.replica import Leadership, Replica, Transfer
 from coordd.types import Index, ServerId
 
 _APPEND_DEADLINE = 10
-"""Election timeouts."""
+"""In election timeouts."""
 
 
 def lead(r: Replica, now: float) -> None:
-    """Take office after a won election, and append a first entry (rule 49)."""
+    """Become leader after winning an election, and append a no-op entry (rule 49)."""
     r.change_role(Role.LEADER, r.me)
     leading = Leadership(term_start=r.log.last + 1, housekeeping_due=now + r.settings.heartbeat_interval)
     leading.uncommitted_bytes = r.log.size_between(r.log.commit + 1, r.log.last)
@@ -47,7 +47,7 @@ def propose(r: Replica, event: Proposed) -> ProposalAnswer:
     if leading.transfer is not None:
         return Refusal.TRANSFERRING
     size = sum(map(len, event.entries))
-    # An oversized proposal is let in when nothing else waits, or it never would be (rule 45).
+    # Accept an oversized proposal when nothing else is uncommitted, or it would starve (rule 45).
     if leading.uncommitted_bytes and leading.uncommitted_bytes + size > r.settings.max_uncommitted_bytes:
         return Refusal.BUSY
     first = replication.append(r, leading, event.entries)
@@ -88,8 +88,8 @@ def _keep_house(r: Replica, leading: Leadership, now: float) -> None:
 
 
 def _another_try(r: Replica, now: float) -> bool:
-    """Return whether a leader without a state should go on, and look for a successor again. It does
-    so if it leads because nobody else could."""
+    """Retry the transfer if this leader has no state and was elected as a last resort. Return
+    whether a transfer is in progress."""
     return r.without_leader_for_long and not isinstance(transfer(r, TransferRequested(), now), Refusal)
 
 
@@ -108,7 +108,7 @@ def _forget_departed(r: Replica, leading: Leadership, now: float) -> None:
 
 
 def _give_up_overdue(r: Replica, leading: Leadership, now: float) -> None:
-    """Stop streaming to followers that answer heartbeats, but not what was sent to them (rule 47)."""
+    """Fall back to probing followers that answer heartbeats but not appends (rule 47)."""
     for progress in leading.peers.values():
         if progress.window.overdue(now, _APPEND_DEADLINE * r.election_timeout):
             r.log_event("append overdue", peer=progress.peer, match=progress.match)
@@ -120,8 +120,8 @@ def _give_up_overdue(r: Replica, leading: Leadership, now: float) -> None:
 
 
 def settle(r: Replica, leading: Leadership, now: float) -> None:
-    """Decide what is committed, and send what the followers may have. Every step of a leader ends
-    so."""
+    """Advance the commit index and send pending appends. Called at the end of every step on a
+    leader."""
     if r.recount:
         advance_commit(r, leading, now)
         if r.leading is not leading:
@@ -134,10 +134,11 @@ def settle(r: Replica, leading: Leadership, now: float) -> None:
 
 
 def advance_commit(r: Replica, leading: Leadership, now: float) -> None:
-    """Commit what a majority holds durably, but only entries of the own term (thesis 3.6.2, rule
-    48).
+    """Commit the entries that are durable on a quorum, counting only entries of the current term
+    (thesis 3.6.2, rule 48).
 
-    The leader counts its own disk like any other, and not at all if it is no voter (rules 50, 53).
+    The leader's own disk counts like a follower's, and not at all if the leader is not a voter
+    (rules 50, 53).
     """
     while r.recount and r.leading is leading:
         r.recount = False
@@ -157,21 +158,20 @@ def advance_commit(r: Replica, leading: Leadership, now: float) -> None:
 
 
 def _held(r: Replica, leading: Leadership) -> defaultdict[ServerId, Index]:
-    """Return up to where each server's disk equals this log. A server that has lost entries counts
-    for nothing (rule 111)."""
-    held = defaultdict(int, {r.me: r.log.durable})
+    """Return each server's durable match index, or 0 for a server that is resyncing (rule 111)."""
+    matches = defaultdict(int, {r.me: r.log.durable})
     for peer, progress in leading.peers.items():
-        held[peer] = 0 if progress.refilling else progress.match
-    return held
+        matches[peer] = 0 if progress.refilling else progress.match
+    return matches
 
 
 def _resign_if_removed(r: Replica, leading: Leadership, now: float) -> None:
-    """Step down once the configuration without this leader is committed, and name a successor (rule
-    70)."""
+    """Step down and pick a successor once the configuration that removes this leader is committed
+    (rule 70)."""
     if r.is_voter or r.configuration_index > r.log.commit:
         return
     leading.commit_notice_due = now
-    replication.flush(r, leading, now)  # the followers hear of the commit before they are left alone
+    replication.flush(r, leading, now)  # send the commit index to the followers before stepping down
     successor = r.fittest(r.healthy_voters(leading, now))
     if successor is not None:
         r.send(TimeoutNow(r.term, r.me, successor))
@@ -179,12 +179,12 @@ def _resign_if_removed(r: Replica, leading: Leadership, now: float) -> None:
     r.follow(r.term, None, now)
 
 
-# --- handing over -----------------------------------------------------------------------------------------------------
+# --- --- leadership transfer ----------------------------------------------------------------------------------------------
 
 
 def transfer(r: Replica, event: TransferRequested, now: float) -> ServerId | Refusal:
-    """Begin to hand leadership over: to `event.target`, or to the best follower. From now on no
-    proposal is taken."""
+    """Start a leadership transfer to `event.target`, or to the best follower. Proposals are
+    rejected meanwhile."""
     leading = r.leading
     if leading is None:
         return Refusal.NOT_LEADER
@@ -199,16 +199,16 @@ def transfer(r: Replica, event: TransferRequested, now: float) -> ServerId | Ref
 
 
 def _continue_transfer(r: Replica, leading: Leadership) -> None:
-    """Tell the successor to campaign once its log is complete and durable (rule 87). No lease is
-    safe from then on (rule 58)."""
-    going = leading.transfer
-    if going is None or going.told or r.configuration_index > r.log.commit:
+    """Send `TimeoutNow` once the successor's log is complete and durable (rule 87). This forfeits
+    the lease for the rest of the term (rule 58)."""
+    pending = leading.transfer
+    if pending is None or pending.told or r.configuration_index > r.log.commit:
         return  # the end of a membership change may still have to be appended
-    progress = leading.peers.get(going.target)
+    progress = leading.peers.get(pending.target)
     if progress is None or progress.departing_since is not None:
         leading.transfer = None
     elif progress.match == r.log.last and not progress.refilling and not progress.stateless:
-        going.told = True
+        pending.told = True
         leading.lease_forfeited = True
         leading.lease_until = 0.0
-        r.send(TimeoutNow(r.term, r.me, going.target))
+        r.send(TimeoutNow(r.term, r.me, pending.target))

@@ -1,12 +1,13 @@
-"""The log as the core sees it: the newest entries in memory, and the positions that matter.
+"""The core's view of the log: the in-memory tail and the main indexes.
 
     base_index        first        durable  commit      last
         │               │             │       │           │
      compacted     on disk only     in memory ...
 
-Everything above `commit` is in memory, so a follower can judge any message without its disk. Older
-entries leave memory once they are applied and durable. Entries are opaque bytes. Terms are kept as
-runs: ((1, 3), (90, 7)) says that entries 1 to 89 are of term 3, and all later ones of term 7.
+Everything above `commit` is in memory, so a follower can check any message without a disk read.
+Older entries are evicted once they are applied and durable. Entries are opaque bytes. Terms are
+run-length encoded: ((1, 3), (90, 7)) means that entries 1 to 89 have term 3, and all later ones
+term 7.
 
 Invariants: base_index <= applied <= commit <= last. durable <= last. first <= commit + 1. Entries
 up to `commit` never change (rule 37).
@@ -49,16 +50,17 @@ class RaftLog:
         self._extend_runs(((tail.first - 1, previous_term),) if tail.first - 1 > self._runs[-1][0] else ())
         self._extend_runs(tail.runs)
         self.in_flight: deque[tuple[int, Index]] = deque()
-        """(sequence, last index) of each write on its way to the disk.
+        """(sequence, last index) of each in-flight disk write.
 
-        The index is lowered when entries of the write are replaced, so that a late completion never
-        vouches for entries that took their place (rule 97, the ABA problem).
+        Truncation lowers the index, so that a late completion never marks the replacement entries
+        as durable (rule 97, the ABA problem).
         """
         self.unsaved: Index | None = None
-        """First entry that the log writer has not got yet, or None."""
+        """The first entry not yet passed to the log writer, or None."""
         self._newest_bytes = 0
         self._newest: LogSlice | None = None
-        """What was appended last. The disk, the followers and the state mostly ask for just that."""
+        """The last appended slice, cached because the writer, the followers and the state usually
+        need exactly that."""
 
     # --- positions ---------------------------------------------------------------------------------------------------
 
@@ -91,8 +93,8 @@ class RaftLog:
     # --- reading -----------------------------------------------------------------------------------------------------
 
     def slice(self, first: Index, max_entries: int, max_bytes: int, last: Index | None = None) -> LogSlice:
-        """Return entries from `first` on, at least one if there is any, within the limits. `first`
-        must be in memory, or one behind the end."""
+        """Return entries from `first` on, within the limits, but at least one if any exists.
+        `first` must be in memory or directly follow the last entry."""
         newest = self._newest
         if (
             newest is not None
@@ -132,20 +134,21 @@ class RaftLog:
         return first
 
     def first_conflict(self, piece: LogSlice) -> Index | None:
-        """Return the first index of `piece` that is missing here or has another term, or None.
+        """Return the first index of the slice that is missing from this log or has a different
+        term, or None.
 
-        Terms change only where runs begin, so only these places are compared.
+        Terms change only at the start of a run, so only those indexes are compared.
         """
         if not piece.entries:
             return None
         last = self.last
         if piece.first == last + 1:
             return piece.first
-        marks = {piece.first} | {start for start, _ in piece.runs}
-        marks |= {start for start, _ in self._runs if piece.first < start <= piece.last}
+        run_starts = {piece.first} | {start for start, _ in piece.runs}
+        run_starts |= {start for start, _ in self._runs if piece.first < start <= piece.last}
         theirs = dict(piece.runs)
         their_term = piece.runs[0][1]
-        for index in sorted(marks):
+        for index in sorted(run_starts):
             if index > last:
                 break
             their_term = theirs.get(index, their_term)
@@ -154,7 +157,7 @@ class RaftLog:
         return last + 1 if piece.last > last else None
 
     def replace_from(self, index: Index, piece: LogSlice) -> None:
-        """Take the entries of `piece` from `index` on. Everything from there on goes first (rules
+        """Truncate the log at `index`, then append the slice's entries from that index on (rules
         13, 34)."""
         if index <= self.commit:
             invariant(False, "committed entries would be replaced", index=index, commit=self.commit)
@@ -196,8 +199,8 @@ class RaftLog:
     # --- durability --------------------------------------------------------------------------------------------------
 
     def take_unsaved(self, sequence: int) -> LogSlice | None:
-        """Return the entries that the log writer has not got yet, and note them under this sequence
-        number."""
+        """Return the entries not yet passed to the log writer, and mark them in flight under
+        `sequence`."""
         piece = None
         if self.unsaved is not None:
             piece = self.slice(self.unsaved, len(self._entries), self.memory_bytes)
@@ -206,15 +209,15 @@ class RaftLog:
         return piece
 
     def persisted(self, sequence: int) -> None:
-        """Note that all writes up to this sequence number are durable."""
+        """Record that all writes up to this sequence number are durable."""
         while self.in_flight and self.in_flight[0][0] <= sequence:
             self.durable = max(self.durable, self.in_flight.popleft()[1])
 
     # --- shrinking ---------------------------------------------------------------------------------------------------
 
     def evict(self, max_bytes: int) -> None:
-        """Drop old entries from memory if it holds a quarter more than `max_bytes`. Only applied
-        and durable ones go."""
+        """Evict old entries once memory use exceeds `max_bytes` by a quarter. Only applied, durable
+        entries are evicted."""
         if self.memory_bytes <= max_bytes + max_bytes // 4:
             return
         limit = min(self.applied, self.durable)
@@ -226,7 +229,7 @@ class RaftLog:
         self.first += count
 
     def compacted(self, index: Index, term: Term) -> None:
-        """Begin the log behind `index`, because the disk has dropped everything before."""
+        """Drop entries up to and including `index`, which have been compacted on disk."""
         invariant(
             self.base_index <= index <= self.applied, "compaction beyond applied", index=index, applied=self.applied
         )
@@ -239,7 +242,7 @@ class RaftLog:
         self._runs = [(index, term), *(run for run in self._runs if run[0] > index)]
 
     def reset(self, index: Index, term: Term) -> None:
-        """Begin the log at a snapshot, which has taken the place of everything."""
+        """Discard the whole log and restart it at an installed snapshot."""
         self.base_index, self.base_term = index, term
         self.first = index + 1
         self.last = index

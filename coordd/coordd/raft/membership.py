@@ -1,16 +1,16 @@
-"""Changes of the cluster's members (thesis 4).
+"""Membership changes by joint consensus (thesis 4).
 
-To replace s3 by s4 among the voters s1, s2 and s3:
+To replace s3 with s4 among the voters s1, s2 and s3:
 
-1. s4 joins as a learner. It gets the log, but does not vote, so nothing can go wrong yet.
-2. Once s4 has caught up, the leader appends a *joint* configuration: the voters s1, s2 and s4 now,
-   and s1, s2 and s3 before. Until it is committed, every election and every commit needs a majority
-   of both sets. So there is no moment at which two majorities don't know of each other.
-3. Whoever leads when that is committed appends the final configuration: s1, s2 and s4 (rule 67).
+1. s4 joins as a learner. It receives the log but does not vote, so the quorum is unaffected.
+2. Once s4 has caught up, the leader appends a *joint* configuration: incoming voters s1, s2 and s4,
+   outgoing voters s1, s2 and s3. While it is in effect, every election and commit needs a majority
+   of both sets, so two disjoint quorums can never exist.
+3. Once that is committed, the current leader appends the final configuration: s1, s2, s4 (rule 67).
 
-Every change of the voters takes this way, whether it concerns one server or many. A removed voter
-is a learner during step 2 (rule 69). Only one change is under way at a time, and none before the
-leader has committed an entry in its term (rule 65).
+Every change of voters uses joint consensus, even for a single server. A removed voter is a learner
+during step 2 (rule 69). Only one change runs at a time, and none starts before the leader has
+committed an entry in its term (rule 65).
 """
 
 from collections.abc import Collection
@@ -39,7 +39,7 @@ from coordd.types import Configuration, Member, ServerId
 
 
 def changed(configuration: Configuration, change: Change) -> Configuration | Refusal:
-    """Return the configuration that begins this change, or why there is none."""
+    """Return the first configuration of this change, or the reason for rejecting it."""
     match change:
         case AddServer(member=member, replaces=replaces):
             return _with_learner(configuration, member, replaces)
@@ -92,17 +92,19 @@ def _with_keys(configuration: Configuration, change: ChangeKey) -> Configuration
 
 def _with_learner(configuration: Configuration, member: Member, replaces: ServerId | None) -> Configuration | Refusal:
     old = configuration.member(replaces) if replaces else None
-    heir = old and (old.id if old.voter else old.replaces)  # who replaces a learner does what that was to do
-    if heir == member.id:
-        heir = None  # it comes back in the place of its own successor
-    going = {old.id, heir} if old else set()
-    if any(m.id == member.id or (m.name == member.name and m.id not in going) for m in configuration.members):
+    replaced_voter = old and (
+        old.id if old.voter else old.replaces
+    )  # replacing a learner inherits the voter it was to replace
+    if replaced_voter == member.id:
+        replaced_voter = None  # the voter rejoins in place of its own replacement
+    departing = {old.id, replaced_voter} if old else set()
+    if any(m.id == member.id or (m.name == member.name and m.id not in departing) for m in configuration.members):
         return Refusal.ALREADY_MEMBER
     if replaces and old is None:
         return Refusal.UNKNOWN_SERVER
-    learner = msgspec.structs.replace(member, voter=False, replaces=heir)
-    stay = [m for m in configuration.members if old is None or old.voter or m.id != old.id]
-    return _with_members(configuration, [*stay, learner])
+    learner = msgspec.structs.replace(member, voter=False, replaces=replaced_voter)
+    remaining = [m for m in configuration.members if old is None or old.voter or m.id != old.id]
+    return _with_members(configuration, [*remaining, learner])
 
 
 def _without(configuration: Configuration, servers: Collection[ServerId]) -> Configuration | Refusal:
@@ -115,8 +117,8 @@ def _without(configuration: Configuration, servers: Collection[ServerId]) -> Con
 
 
 def begin_promotion(configuration: Configuration, learners: Collection[ServerId]) -> Configuration:
-    """Return the joint configuration in which these learners vote, and those whom they replace
-    leave."""
+    """Return the joint configuration that promotes these learners and removes the members they
+    replace."""
     replaced = [m.replaces for m in configuration.members if m.id in learners and m.replaces]
     return _begin_joint(configuration, learners, replaced)
 
@@ -124,9 +126,10 @@ def begin_promotion(configuration: Configuration, learners: Collection[ServerId]
 def _begin_joint(
     configuration: Configuration, joining: Collection[ServerId], leaving: Collection[ServerId]
 ) -> Configuration:
-    """Return the joint configuration for any change of the voters.
+    """Return the joint configuration for a change of voters.
 
-    A server that is on both sides leaves: it came back as a learner, and its successor is ready.
+    A server that is both joining and leaving is removed: it rejoined as a learner, and its
+    replacement is ready.
     """
     members = tuple(
         msgspec.structs.replace(m, voter=False)
@@ -157,10 +160,10 @@ def _with_members(configuration: Configuration, members: list[Member]) -> Config
 
 
 def found(r: Replica, event: Bootstrapped, now: float) -> Accepted | Refusal:
-    """Write entry 1 of a new cluster, in term 1, on each server that founds it.
+    """Append the initial configuration as entry 1, term 1. Runs on every bootstrapping server.
 
-    An empty server gets a configuration only from here or from a leader (rule 77). It may have
-    heard of that leader's term already.
+    An empty server gets a configuration only here or from a leader (rule 77). It may already have
+    seen that leader's term.
     """
     if r.log.last or r.vote is not None or r.refilling or r.installing:
         return Refusal.HAS_LOG
@@ -174,7 +177,7 @@ def found(r: Replica, event: Bootstrapped, now: float) -> Accepted | Refusal:
 
 
 def request(r: Replica, event: ChangeRequested, now: float) -> Accepted | Refusal:
-    """Begin the change that an operator has asked for, or return why not."""
+    """Start a membership change requested by an operator, or return the reason for rejecting it."""
     leading, configuration = r.leading, r.configuration
     if leading is None or configuration is None:
         return Refusal.NOT_LEADER
@@ -187,8 +190,8 @@ def request(r: Replica, event: ChangeRequested, now: float) -> Accepted | Refusa
     if isinstance(event.change, ReplaceVoter) and event.change.standby not in _able(r, leading, now):
         return Refusal.NO_STANDBY
     moved = event.change.server if isinstance(event.change, MoveServer) else None
-    matters = new.voters != configuration.voters or moved in new.voters
-    if matters and not event.force and not _healthy_quorum(r, leading, new, now, moved):
+    affects_quorum = new.voters != configuration.voters or moved in new.voters
+    if affects_quorum and not event.force and not _healthy_quorum(r, leading, new, now, moved):
         return Refusal.UNHEARD if _unheard(r, leading, new, now) else Refusal.WOULD_LOSE_QUORUM
     return _append(r, leading, new, now)
 
@@ -206,10 +209,10 @@ def _not_now(r: Replica, leading: Leadership, configuration: Configuration) -> R
 def _healthy_quorum(
     r: Replica, leading: Leadership, new: Configuration, now: float, moved: ServerId | None = None
 ) -> bool:
-    """Return whether the healthy servers are a majority of the new voters.
+    """Return whether the healthy servers are a quorum of the new voters.
 
-    `moved` does not count: its new address may be a typing error. A single server needs nobody
-    else. One of the majority must have a state, or nobody could lead.
+    `moved` does not count, since its new address may be mistyped, unless it is the only voter. At
+    least one healthy voter must have a state, or none could lead.
     """
     if new.voters == (moved,):
         return True
@@ -222,8 +225,8 @@ def _healthy_quorum(
 
 
 def _keeps_space(r: Replica, leading: Leadership, new: Configuration, now: float) -> bool:
-    """Return whether a majority that has space on its disks stays one. If there is none now, the
-    change may be the way to one."""
+    """Return False if the change would lose a quorum of servers with free disk space. If there is
+    no such quorum now, the change is allowed, since it may restore one."""
 
     def takes_writes(server: ServerId) -> bool:
         return server == r.me or (_heard(r, leading, server, now) and not leading.peers[server].full)
@@ -239,15 +242,15 @@ def _heard(r: Replica, leading: Leadership, server: ServerId, now: float) -> boo
 
 
 def _able(r: Replica, leading: Leadership, now: float) -> set[ServerId]:
-    """Return the followers that could vote from now on: they were heard, have caught up and have a
+    """Return the followers that are ready to become voters: responsive, caught up, and with a
     state."""
     ready = [progress.peer for progress in leading.peers.values() if progress.caught_up and not progress.stateless]
     return {server for server in ready if _heard(r, leading, server, now)}
 
 
 def _unheard(r: Replica, leading: Leadership, new: Configuration, now: float) -> bool:
-    """Return whether some voter had no time yet to answer this leader, so that its health will soon
-    be known."""
+    """Return whether a voter has not yet had time to respond to this leader, so that its health is
+    still unknown."""
     tracked = [leading.peers[voter] for voter in new.voters if voter != r.me]
     return any(progress.boot == 0 and now - progress.contact < r.election_timeout for progress in tracked)
 
@@ -267,17 +270,17 @@ def finish_joint(r: Replica, leading: Leadership, now: float) -> None:
 
 
 def consider_promotions(r: Replica, leading: Leadership, now: float) -> None:
-    """Make voters of all learners that have caught up, unless that costs the new configuration its
-    majority (rule 71).
+    """Promote all caught-up learners, unless the new configuration would lack a healthy quorum
+    (rule 71).
 
-    Nobody waits for a slower one. Each of them is healthy, so the more there are, the safer is the
-    majority.
+    Slower learners are not waited for. All ready ones are promoted together, because each healthy
+    voter makes the quorum safer.
     """
     configuration = r.configuration
     if configuration is None or _not_now(r, leading, configuration) is not None:
         return
-    able = _able(r, leading, now)
-    ready = [m.id for m in configuration.members if m.promote and m.id in able]
+    eligible = _able(r, leading, now)
+    ready = [m.id for m in configuration.members if m.promote and m.id in eligible]
     if not ready:
         return
     new = begin_promotion(configuration, ready)

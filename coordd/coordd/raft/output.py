@@ -31,8 +31,8 @@ class Role(StrEnum):
 
 
 class ReadEntries(msgspec.Struct, frozen=True):
-    """Read entries from the disk that a follower needs and memory no longer holds. `EntriesRead`
-    answers."""
+    """Read entries that a follower needs and that are no longer in memory. The result is
+    `EntriesRead`."""
 
     peer: ServerId
     session: int
@@ -51,8 +51,8 @@ class SendSnapshot(msgspec.Struct, frozen=True):
 
 
 class ReadReady(msgspec.Struct, frozen=True):
-    """A read may be answered from a state that has applied `index`. None: the leader has changed,
-    so the read must be asked again."""
+    """A read may be served once the state has applied `index`. If `index` is None, the leader has
+    changed and the read must be retried."""
 
     read: int
     index: Index | None
@@ -78,8 +78,8 @@ class Refusal(StrEnum):
 
 
 class Accepted(msgspec.Struct, frozen=True):
-    """The entries from `first` on were appended in `term`. They are committed if the entries
-    applied at these indexes have this term."""
+    """The entries from `first` on were appended in `term`. The proposal succeeded if the entries
+    later applied at these indexes have this term."""
 
     first: Index
     count: int
@@ -90,7 +90,7 @@ ProposalAnswer: TypeAlias = Accepted | Refusal
 
 
 class LogEvent(msgspec.Struct, frozen=True):
-    """Something worth a log line. The core does not log itself."""
+    """An event for the driver to log, since the core does no I/O."""
 
     name: str
     values: dict[str, object]
@@ -104,26 +104,27 @@ class Output(msgspec.Struct):
     messages_now: list[RaftMessage] = msgspec.field(default_factory=list)
     messages_after_persist: list[RaftMessage] = msgspec.field(default_factory=list)
     committed: Index = 0
-    """Entries up to here may be applied: they are committed, and durable on this server. 0: no
-    news."""
+    """Entries up to here may be applied: they are committed and locally durable. 0 if unchanged."""
     proposal: ProposalAnswer | None = None
     """The answer to `Proposed`."""
     change: ProposalAnswer | None = None
     """The answer to `ChangeRequested`."""
     transfer: ServerId | Refusal | None = None
-    """The answer to `TransferRequested`: the chosen successor. Facts and the role tell how it ends."""
+    """The result of `TransferRequested`: the chosen successor. Log events and the role show the
+    outcome."""
     reads_ready: list[ReadReady] = msgspec.field(default_factory=list)
     read_entries: list[ReadEntries] = msgspec.field(default_factory=list)
     stop_snapshot: list[ServerId] = msgspec.field(default_factory=list)
-    """Snapshot transfers to give up, before any of `send_snapshot` begins. No event follows for
-    them."""
+    """Snapshot transfers to cancel before starting those in `send_snapshot`. They produce no
+    further event."""
     send_snapshot: list[SendSnapshot] = msgspec.field(default_factory=list)
     expect_snapshot: tuple[ServerId, int, Term, SnapshotMeta] | None = None
     """Accept chunks of this transfer only: (leader, session, term, snapshot)."""
     compact: Index = 0
-    """The log may be dropped up to here. 0: no news."""
+    """The log may be compacted up to here. 0 if unchanged."""
     configuration_changed: bool = False
-    """The configuration in effect, or the committed one, has changed. Keys and addresses follow it."""
+    """The latest or the committed configuration has changed, so peer keys and addresses must be
+    updated."""
     leadership_changed: bool = False
     """The role, the term or the known leader has changed."""
     facts: list[LogEvent] = msgspec.field(default_factory=list)

@@ -26,64 +26,68 @@ class ProgressState(StrEnum):
 
 @dataclass(slots=True)
 class Progress:
-    """The progress of one follower. Mutable. It lives while its leader leads and the follower is a
-    member."""
+    """The replication progress of one follower. Mutable. It lasts as long as the leadership and the
+    follower's membership."""
 
     peer: ServerId
     session: int
-    """Number of this replication session. Answers of another one are ignored (rule 43)."""
+    """Id of this replication session. Responses from another session are ignored (rule 43)."""
     next: Index
     """The next entry to send."""
     contact: float
-    """When the last answer came, in monotonic seconds. At first the beginning of leadership."""
+    """Monotonic time of the last response; initially the time when tracking started."""
     window: Window
-    """Limits what may be on its way in REPLICATE."""
+    """Limits in-flight appends in REPLICATE."""
     match: Index = 0
     """Up to here everything is durable at the follower and equals the leader's log."""
     state: ProgressState = ProgressState.PROBE
     boot: int = 0
     """The follower's boot id, or 0 before its first answer."""
     probe_sent: bool = False
-    """Whether a probe is on its way. The next one waits for an answer to a heartbeat."""
+    """Whether a probe is in flight. The next probe waits for a heartbeat response."""
     reading: bool = False
     """Whether its next entries are being read from the disk."""
     commit_sent: Index = 0
-    """The commit index that it was told last."""
+    """The commit index last sent to the follower."""
     acked_round: int = 0
-    """The last heartbeat that it has answered in its present life."""
+    """The last heartbeat round that the follower acked in its current boot."""
     promise: float = 0.0
-    """For how many seconds after that answer it votes for nobody else."""
+    """The lease granted with that ack: seconds during which the follower votes for no other
+    server."""
     priority: int = 0
-    """The priority that the follower has told. Before that the leader's own, which prefers nobody."""
+    """The priority that the follower reported. Until then the leader's own, which is neutral."""
     preferred_since: float | None = None
-    """Since when it could take over and has a higher priority than the leader."""
+    """Since when the follower has been a caught-up successor with a higher priority than the
+    leader."""
     end: End = (0, 0)
-    """The end of what the follower had acknowledged at the last heartbeat, to this leader or to one
-    before."""
+    """The follower's acked (term, index) as of the last heartbeat, under this leader or an earlier
+    one."""
     before: Absent | None = None
-    """What an earlier leader knew of the follower when it was silent."""
+    """An earlier leader's record of the follower while it was unresponsive."""
     owed: End = (0, 0)
-    """The end of what earlier lives of the follower have acknowledged to this leader."""
+    """The highest (term, index) that the follower acked in earlier boots."""
     refilling: bool = False
-    """Whether its disk has lost entries. Its `match` counts for nothing then (rule 111)."""
+    """Whether the follower has lost acked entries. If so, its `match` does not count (rule 111)."""
     forgotten: int = 0
-    """How many entries its disk lacked of those that it had acknowledged, when that was noticed."""
+    """The number of acked entries missing from the follower's log when the loss was detected."""
     whole_boot: int = 0
-    """The life in which the follower said that it lacks nothing. It can only lack entries that this
+    """The boot in which the follower reported a complete log. It can only lack entries that this
     leader has."""
     stateless: bool = False
     """Whether its state is lost, so that it can't lead."""
     departing_since: float | None = None
-    """When it left the configuration. It stays here for a while, to hear of that (rule 68)."""
+    """When the follower was removed. It is tracked a while longer, so that it learns of its removal
+    (rule 68)."""
     catch_up_target: Index = 0
-    """Where the present round of catching up ends (thesis 4.2.1)."""
+    """The last index of the current catch-up round (thesis 4.2.1)."""
     catch_up_since: float = 0.0
     caught_up: bool = False
     """Whether the last round took less than an election timeout."""
 
     @property
     def full(self) -> bool:
-        """Return whether its disk is full. Writes that need this follower must not be begun."""
+        """Return whether the follower's disk is full. Writes that depend on it must not be
+        started."""
         return self.priority == FULL
 
     def probe(self) -> None:
@@ -106,7 +110,7 @@ class Progress:
         self.window.clear()
 
     def acknowledged(self, index: Index, now: float) -> bool:
-        """Note that the follower holds everything up to `index`. Returns whether that is news."""
+        """Record an ack up to `index`. Return whether `match` advanced."""
         self.window.acknowledged(index, now)
         if index <= self.match:
             return False
@@ -115,8 +119,8 @@ class Progress:
         return True
 
     def count_round(self, last: Index, now: float, election_timeout: float) -> None:
-        """Measure how long the follower takes to reach the end of the log. If that was quick, the
-        entries that came meanwhile take even less (thesis 4.2.1)."""
+        """Time the current catch-up round. If a round is short, the entries appended during it take
+        even less time (thesis 4.2.1)."""
         if self.match >= self.catch_up_target:
             self.caught_up = now - self.catch_up_since < election_timeout
             self.catch_up_target, self.catch_up_since = last, now

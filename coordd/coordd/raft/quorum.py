@@ -12,8 +12,8 @@ from typing import TypeAlias
 from coordd.types import Configuration, ServerId
 
 VoterSets: TypeAlias = tuple[tuple[ServerId, ...], ...]
-"""One or two voter sets that must each agree. It is empty before the cluster is founded, and then
-nothing can be decided."""
+"""One or two voter sets that must each agree. Empty before bootstrap, when nothing can be
+decided."""
 
 
 class VoteResult(Enum):

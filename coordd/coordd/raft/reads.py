@@ -1,17 +1,17 @@
-"""Linearizable reads without log entries (thesis 6.4).
+"""Linearizable reads without log entries: ReadIndex and leader leases (thesis 6.4).
 
-A leader that was cut off may not know that another one leads. So before it answers a read from its
-state, it makes sure that it still leads:
+A partitioned leader may not know that it has been deposed. So it confirms its leadership before it
+serves a read:
 
-    0 ms   a read comes. The commit index is 42: the answer must contain everything up to there.
-    0 ms   heartbeat 9 leaves, which was sent after the read had come
-    2 ms   one of two followers answers. With the leader that is a majority, so nobody else led at
-           0 ms, and 42 was the newest commit index anywhere.
-    2 ms   once the state has applied entry 42, the driver answers the read.
+    0 ms   a read arrives. The commit index is 42: the result must reflect all entries up to 42.
+    0 ms   heartbeat 9 is sent, after the read arrived
+    2 ms   one of two followers responds. With the leader that is a quorum, so there was no newer
+           leader at 0 ms, and 42 was the highest commit index anywhere.
+    2 ms   once the state has applied entry 42, the driver serves the read.
 
-One heartbeat confirms all reads that came before it was sent, and none that came later (rules 54 to
-57). It also gives the leader a *lease*: the followers have promised to vote for nobody else for a
-while, so it can answer further reads at once until that time is over.
+A heartbeat confirms all reads that arrived before it was sent, and no later ones (rules 54 to 57).
+It also gives the leader a *lease*: the followers vote for no other server for a fixed time, during
+which the leader can serve reads immediately.
 """
 
 from coordd.messages.peer import ReadIndexRequest, ReadIndexResponse
@@ -23,7 +23,7 @@ from coordd.types import Index, ServerId
 
 
 def request(r: Replica, event: ReadRequested, now: float) -> None:
-    """Take up a read at the leader, or send it on to the leader (rule 62)."""
+    """Queue a read on the leader, or forward it to the leader (rule 62)."""
     if r.leading is not None:
         _accept(r, r.leading, PendingRead(event.read, None))
     elif r.leader is not None and len(r.forwarded) < r.settings.max_reads:
@@ -43,13 +43,14 @@ def handle_request(r: Replica, message: ReadIndexRequest, now: float) -> None:
 
 
 def handle_response(r: Replica, message: ReadIndexResponse, now: float) -> None:
-    found = r.forwarded.pop(message.request, None)
-    if found is not None:
-        r.out.reads_ready.append(ReadReady(found[0], message.index))
+    forwarded = r.forwarded.pop(message.request, None)
+    if forwarded is not None:
+        r.out.reads_ready.append(ReadReady(forwarded[0], message.index))
 
 
 def expire_forwarded(r: Replica, now: float) -> None:
-    """Tell askers to ask again if the leader has not answered within an election timeout."""
+    """Fail forwarded reads that got no response within an election timeout, so that callers
+    retry."""
     for request_number, (read, since) in list(r.forwarded.items()):
         if now < since + r.election_timeout:
             break
@@ -67,7 +68,7 @@ def _accept(r: Replica, leading: Leadership, read: PendingRead) -> None:
 
 
 def committed(r: Replica, leading: Leadership) -> None:
-    """Give waiting reads their index, now that the leader has committed in its term."""
+    """Assign the read index to pending reads, now that the leader has committed in its term."""
     for read in reversed(leading.reads):
         if read.index:
             break
@@ -80,7 +81,7 @@ def wants_round(leading: Leadership) -> bool:
 
 
 def round_begun(r: Replica, leading: Leadership, now: float) -> None:
-    """Let all reads that have their index wait for the heartbeat that was just sent."""
+    """Attach all reads that have a read index to the heartbeat round that was just sent."""
     for read in reversed(leading.reads):
         if read.round:
             break
@@ -112,8 +113,8 @@ def round_answered(r: Replica, leading: Leadership, now: float) -> None:
 
 
 def _promised_share(r: Replica, leading: Leadership, confirmed: int) -> float:
-    """Return how much of the lease in the settings is safe. Servers may have different settings
-    while an operator changes them, so the shortest promise counts (rule 59)."""
+    """Return the fraction of the configured lease that is safe. Settings may differ between servers
+    during a rollout, so the shortest grant counts (rule 59)."""
     floor = r.settings.election_timeout
     promises = [p.promise for p in leading.peers.values() if p.acked_round >= confirmed]
     return min([floor, *promises]) / floor
@@ -137,12 +138,12 @@ def _answer(r: Replica, read: PendingRead, index: int | None) -> None:
 
 
 def lease_valid(r: Replica, now: float) -> bool:
-    """Return whether this leader may answer reads on its own. Ask again *after* the value was
-    produced (rule 60).
+    """Return whether this leader may serve reads locally. Check again *after* reading the value
+    (rule 60).
 
-    The value must come from a state that has applied the commit index of the moment at which the
-    read came. The lease counts from the sending of a confirmed heartbeat, and ends for the whole
-    term once `TimeoutNow` was sent (rules 58, 59).
+    The value must come from a state that has applied the commit index as of the read's arrival. The
+    lease starts when a confirmed heartbeat was sent, and is forfeited for the rest of the term once
+    `TimeoutNow` is sent (rules 58, 59).
     """
     leading = r.leading
     return (
@@ -155,11 +156,11 @@ def lease_valid(r: Replica, now: float) -> bool:
 
 
 def vouched(r: Replica, now: float) -> tuple[Index, float]:
-    """Return (commit index, a time): nothing committed anywhere before that time has a higher index
-    (rule 63).
+    """Return (commit index, time) such that no entry committed anywhere before that time has a
+    higher index (rule 63).
 
-    A leader knows this by its lease or by its last confirmed heartbeat, a follower by what its
-    leader told. The index is 0 if it is unknown.
+    A leader derives this from its lease or its last confirmed heartbeat, a follower from the
+    leader's heartbeats. The index is 0 if unknown.
     """
     leading = r.leading
     if leading is None or r.log.commit < leading.term_start:

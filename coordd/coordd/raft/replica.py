@@ -1,8 +1,7 @@
-"""The state of the algorithm on this server, and what several of its parts do with it.
+"""The Raft state of this server, and the operations that the parts of the algorithm share.
 
-`core.Raft` routes events to the modules named after the parts of the algorithm. Each of them is a
-set of functions over the one `Replica`, so that everything that this server knows stands in one
-place, field by field.
+`core.Raft` dispatches events to modules named after the parts of the algorithm. Each module is a
+set of functions over the one `Replica`, so all state is declared in one place.
 """
 
 import math
@@ -26,7 +25,7 @@ _PATIENCE = 8
 
 
 class Rng(Protocol):
-    """The only source of chance. `random.Random` satisfies it, seeded in tests."""
+    """The core's only source of randomness. `random.Random` satisfies it; tests seed it."""
 
     def random(self) -> float:
         """Return a number in [0, 1)."""
@@ -37,9 +36,9 @@ class PendingRead:
     """A linearizable read that waits at the leader (thesis 6.4)."""
 
     read: int
-    """The number that its asker has given it."""
+    """The id that the requester assigned."""
     asker: ServerId | None
-    """The follower that has forwarded it, or None if it was asked here."""
+    """The follower that forwarded the read, or None for a local read."""
     index: Index = 0
     """The commit index when it was accepted, or 0 while the leader has not committed in its term."""
     round: int = 0
@@ -49,18 +48,17 @@ class PendingRead:
 
 @dataclass(slots=True)
 class Transfer:
-    """Leadership on its way to another server (thesis 3.10). It ends when this server steps down,
-    or at the deadline (rule 89)."""
+    """A leadership transfer in progress (thesis 3.10). It lasts until this server steps down or the
+    deadline passes (rule 89)."""
 
     target: ServerId
     deadline: float
     told: bool = False
-    """Whether `TimeoutNow` was sent."""
 
 
 @dataclass(slots=True)
 class Leadership:
-    """What only a leader has. It ends with the role, so nothing of it can outlive a term (rules 57,
+    """Leader-only state. It is discarded on stepping down, so none of it outlives a term (rules 57,
     89)."""
 
     term_start: Index
@@ -70,10 +68,10 @@ class Leadership:
     """Every other member, and servers that were just removed."""
     heartbeat_due: float = 0.0
     housekeeping_due: float = 0.0
-    """When to do everything else that is due once an interval. It has a time of its own, because
-    each read may move the next heartbeat."""
+    """When the other periodic work is due. It is separate from `heartbeat_due`, which every read
+    may postpone."""
     commit_notice_due: float = math.inf
-    """When to tell followers of a commit that no append has told them of."""
+    """When to send a commit index that no append has carried yet."""
     round: int = 0
     """Number of the last heartbeat, rising (rule 55)."""
     round_sent: dict[int, float] = field(default_factory=dict)
@@ -82,7 +80,7 @@ class Leadership:
     confirmed_at: float = float("-inf")
     """When the confirmed heartbeat was sent. Nobody else led at that time."""
     reads: list[PendingRead] = field(default_factory=list)
-    """In the order in which they were accepted, so their heartbeats never fall."""
+    """In order of arrival, so their heartbeat rounds never decrease."""
     lease_until: float = 0.0
     lease_forfeited: bool = False
     """Whether `TimeoutNow` was sent in this term. It may arrive late and makes its receiver
@@ -91,7 +89,7 @@ class Leadership:
     committed_before: Index = 0
     """The commit index of an interval ago."""
     handover_after: float = float("-inf")
-    """Before this time no other attempt is made to hand over to a server of higher priority."""
+    """The earliest time for the next transfer to a higher-priority server."""
     transfer: Transfer | None = None
 
 
@@ -105,8 +103,7 @@ class Replica:
         self.settings = settings
         self.rng = rng
         self.promise = settings.promise
-        """See `RaftSettings.promise`. It does not follow settings that change while the server
-        runs."""
+        """See `RaftSettings.promise`. Fixed at startup, even if the settings change later."""
         self.out = Output()
         """The output of the step under way."""
 
@@ -114,7 +111,8 @@ class Replica:
         self.me = ServerId("")
         self.boot = 0
 
-        # Persistent (thesis figure 3.1): changed in memory first, and vouched for by no message until durable
+        # Persistent (thesis figure 3.1): changed in memory first, and acked in no message until
+        # durable
         self.term: Term = 0
         self.vote: ServerId | None = None
         self.log = RaftLog(LogSlice(1, [], ()), 0, 0, 0)
@@ -125,30 +123,32 @@ class Replica:
         self.persisted = 0
         """Number of the last write that is durable."""
 
-        # Configurations: (index, configuration) of the base, if it has one, and of each such entry behind it
+        # Configurations: (index, configuration) of the base, if it has one, and of each later
+        # configuration entry
         self.configurations: list[tuple[Index, Configuration]] = []
         self.voter_sets: VoterSets = ()
-        """The one or two voter sets of the latest configuration, which counts from its append on."""
+        """The one or two voter sets of the latest configuration, which takes effect when it is
+        appended."""
         self.is_voter = False
         """Whether this server is in one of them."""
 
         self._begin()
 
     def _begin(self) -> None:
-        """Set everything that a restart forgets."""
+        """Initialize the volatile state."""
         self.role = Role.FOLLOWER
         self.leader: ServerId | None = None
         self.leader_contact = float("-inf")
-        """When a leader was last heard. From then on nobody else gets a vote for an election
-        timeout."""
+        """When a leader was last heard from. Leader stickiness lasts one election timeout from
+        then."""
         self.last_leader: ServerId | None = None
         self.leader_probe_due = float("inf")
-        """When to find out whether a silent leader can still be reached."""
+        """When to check whether a silent leader is still reachable."""
         self.leader_gone = False
-        """Whether no connection to the leader could be made. Only the promise then keeps this
-        server from voting."""
+        """Whether the leader is unreachable. If so, stickiness lasts only as long as the granted
+        lease."""
         self.rank = 0
-        """How many steps of priority are above this server, as the leader has told it
+        """The number of distinct priorities above this server's, as reported by the leader
         (`priority.py`)."""
         self.freshness = Freshness()
         self.timing = Timing(
@@ -156,51 +156,50 @@ class Replica:
         )
         self.election_due = float("inf")
         self.ignore_votes_until = float("-inf")
-        """A restarted server votes for nobody for one election timeout, because an earlier life may
-        have promised that to a leader (rule 61)."""
+        """A restarted server does not vote for one election timeout, because the previous boot may
+        have granted a lease (rule 61)."""
         self.timeouts_without_leader = 0
-        """How often the election timer has rung since a leader was heard."""
+        """Election timeouts since a leader was last heard from."""
         self.campaign_began = float("inf")
-        """When this life of the server last asked for real votes."""
+        """When this server last requested real votes in this boot."""
         self.votes: dict[ServerId, bool] = {}
         self.transfer_campaign = False
-        """Whether the leader has ordered this campaign. Then votes are asked for although a leader
-        is known (rule 88)."""
+        """Whether this campaign is part of a leadership transfer, which overrides leader stickiness
+        (rule 88)."""
         self.promised: End = (0, 0)
-        """The end of what this server once acknowledged and its disk has lost. A leader must give
-        everything back up to here first (rule 111)."""
+        """The (term, index) of the last acked entry that the disk has lost. A leader must first
+        resync the log up to here (rule 111)."""
         self.began: End = (0, 0)
-        """The end of the log when this life of the server began."""
         self.missed: End = (0, 0)
-        """The end of what was found to be missing then, for operators. It stays when all is back."""
+        """The highest (term, index) found missing at boot, for operators. It is kept after the
+        resync."""
         self.absent: tuple[Absent, ...] = ()
-        """The servers that are silent, as the leader has told."""
+        """The unresponsive servers, as reported by the leader."""
         self.install_for: tuple[ServerId, int] | None = None
-        """(leader, session) that is told when the snapshot is installed."""
+        """The (leader, session) to ack once the snapshot is installed."""
         self.installing = False
-        """Whether a snapshot is taking the place of log and state. Appends are ignored and no
-        campaign begins meanwhile (rules 28, 80)."""
+        """Whether a snapshot is being installed. Meanwhile appends are ignored and no campaign
+        starts (rules 28, 80)."""
         self.stateless = False
-        """Whether the state is lost. Votes and log are as good as ever, but this server can't
-        answer clients."""
+        """Whether the state is lost. Votes and the log remain valid, but this server can't serve
+        clients."""
         self.stalled = False
-        """Whether the disk hangs. A leader must fall silent then (rule 99)."""
+        """Whether the disk is stalled. If so, a leader must stop sending (rule 99)."""
         self.leading: Leadership | None = None
         self.sessions = 0
         """Number of the last replication session."""
         self.forwarded: dict[int, tuple[int, float]] = {}
-        """Reads that were sent on to the leader, oldest first: number of the request → (the asker's
-        number, when)."""
+        """Reads forwarded to the leader, oldest first: request id → (read id, send time)."""
         self.forwarded_number = 0
-        """Number of the last such request. It begins with the boot id, so that no answer to an
-        earlier life fits."""
+        """Id of the last forwarded read. Its high bits are the boot id, so a response meant for an
+        earlier boot never matches."""
         self.reported_configuration: Index = 0
         """Index of the last configuration that was reported as committed."""
         self.reported: Index = 0  # what `Output.committed` said last
         self.recount = False
-        """Whether something has changed that decides the commit index."""
+        """Whether the commit index must be recomputed."""
 
-    # --- what is read off ---------------------------------------------------------------------------------------------
+    # --- --- derived state ------------------------------------------------------------------------------------------------
 
     @property
     def configuration(self) -> Configuration | None:
@@ -213,8 +212,7 @@ class Replica:
 
     @property
     def election_timeout(self) -> float:
-        """Return the measured election timeout (`timing.py`). Leases rest on the one in the
-        settings."""
+        """Return the adaptive election timeout (`timing.py`). Leases use the configured one."""
         return self.timing.election_timeout
 
     @property
@@ -226,17 +224,17 @@ class Replica:
         return self._lacks(self.promised, last, last_term)
 
     def _lacks(self, promised: End, last: Index, last_term: Term) -> bool:
-        """Return whether a log with this end may lack entries up to `promised`.
+        """Return whether a log with this last entry may lack entries up to the acked position.
 
-        It lacks nothing if it ends in a later term. That leader was elected by a majority that had
-        everything that was ever committed, and the log equals the leader's. It lacks nothing either
-        once the commit index reaches as far.
+        A log that ends in a later term lacks nothing: it matches the log of a leader whose electing
+        quorum held every committed entry. Nothing is missing either once the commit index reaches
+        the acked index.
         """
         return (last_term, last) < promised and min(self.log.commit, self.log.durable) < promised[1]
 
     def owe(self, promised: End) -> None:
-        """Note that entries up to `promised` were acknowledged once. If the log ends earlier, the
-        disk has lost some."""
+        """Record a position that was acked before a restart. If the log ends earlier, the disk has
+        lost entries."""
         if promised > max(self.began, self.missed):
             self.missed = promised
             missing = max(1, promised[1] - self.began[1])
@@ -245,39 +243,39 @@ class Replica:
             self.promised = promised
 
     def learn_absent(self, absent: tuple[Absent, ...]) -> None:
-        """Add what a voter knows of servers that are silent. Of two reports the newer one counts."""
-        known = {one.server: one for one in self.absent}
-        for one in absent:
-            before = known.get(one.server, one)
-            known[one.server] = max(one, before, key=lambda each: (each.boot, each.end))
+        """Merge a voter's records of unresponsive servers. The newer record of a server wins."""
+        known = {record.server: record for record in self.absent}
+        for record in absent:
+            before = known.get(record.server, record)
+            known[record.server] = max(record, before, key=lambda each: (each.boot, each.end))
         self.absent = tuple(known.values())
 
     def refilled(self) -> None:
-        """End the state of having lost entries once they are all back. What a leader replaces later
-        was not lost."""
+        """Finish the resync once all lost entries are durable again. Later truncation by a leader
+        is not a loss."""
         if not self.lacks_acknowledged_entries(self.log.durable, self.log.term(self.log.durable) or 0):
             self.promised = (0, 0)
 
     @property
     def without_leader_for_long(self) -> bool:
-        """Return whether every server that could lead has had time enough to be elected."""
+        """Return whether every eligible server has had enough time to be elected."""
         return self.timeouts_without_leader >= _PATIENCE
 
     @property
     def is_leaving(self) -> bool:
-        """Return whether this server was a voter until the latest configuration, which is not
-        committed yet.
+        """Return whether the latest, still uncommitted configuration removes this server from the
+        voters.
 
-        Until then it may have to lead: perhaps only its log is long enough for the votes that the
-        earlier configuration still demands (4.2.2).
+        Until the commit it may have to lead: its log may be the only one that can win the votes
+        which the previous configuration still requires (thesis 4.2.2).
         """
         if self.configuration_index <= self.log.commit or len(self.configurations) < 2:
             return False
         return any(self.me in voters for voters in voter_sets_of(self.configurations[-2][1]))
 
     def healthy_voters(self, leading: Leadership, now: float) -> list[Progress]:
-        """Return the other voters that were heard recently and lack neither entries nor a state.
-        During a joint configuration they are in both voter sets."""
+        """Return the other voters that responded recently and have lost neither entries nor state.
+        In a joint configuration they must be in both voter sets."""
         return [
             progress
             for peer, progress in leading.peers.items()
@@ -288,8 +286,8 @@ class Replica:
         ]
 
     def fittest(self, able: list[Progress]) -> ServerId | None:
-        """Return the best successor, or None (rule 90). A server that has everything committed
-        comes before one that has not, then the higher priority and the longer log count."""
+        """Return the best successor, or None (rule 90). Prefer a server with all committed entries,
+        then the higher priority, then the longer log."""
         order = [(p.match >= self.log.commit, p.priority, p.match, p.peer) for p in able]
         return max(order)[-1] if order else None
 
@@ -300,7 +298,7 @@ class Replica:
                 return at, configuration
         return 0, None
 
-    # --- what every part does -----------------------------------------------------------------------------------------
+    # --- --- shared operations --------------------------------------------------------------------------------------------
 
     def send(self, message: RaftMessage) -> None:
         self.out.messages_now.append(message)
@@ -312,17 +310,17 @@ class Replica:
         self.out.facts.append(LogEvent(name, {"term": self.term, **values}))
 
     def reset_election(self, now: float, rank: int = 0) -> None:
-        """Draw a new election timer from [T, 2T), and up to two T later if other servers are
-        preferred.
+        """Randomize the election timer in [T, 2T), plus up to 2T if other servers have a higher
+        priority.
 
-        T is at least the time for which others ignore vote requests. With less, fail-over could
+        T is at least as long as the other servers' leader stickiness. Otherwise failover could
         starve (rule 16).
         """
         base = self.timing.election_timeout
         self.election_due = now + base * (1.0 + self.rng.random() + min(rank, _MAX_RANKS))
 
     def follow(self, term: Term, leader: ServerId | None, now: float) -> None:
-        """Become or stay a follower of `leader`, or of nobody known (rule 31)."""
+        """Become or remain a follower. `leader` is None if unknown (rule 31)."""
         invariant(term >= self.term, "term would fall", term=self.term, new=term)
         if term > self.term:
             self.term, self.vote = term, None
@@ -339,7 +337,7 @@ class Replica:
         self.log_event("follow", leader=leader)
 
     def hear_leader(self, leader: ServerId, now: float, rank: int | None = None) -> None:
-        """Note a valid message of the current leader. Besides a granted vote, only that resets the
+        """Record a valid message from the current leader. Only this and granting a vote reset the
         election timer (rule 17)."""
         if self.role is Role.LEADER:
             invariant(False, "two leaders in one term", term=self.term, other=leader)
@@ -361,8 +359,7 @@ class Replica:
         self.log_event(role.value)
 
     def _drop_leadership(self) -> None:
-        """End everything that only a leader does. Reads that were waiting must be asked again (rule
-        57)."""
+        """Discard the leader-only state. Pending reads must be retried (rule 57)."""
         if self.leading is None:
             return
         self.out.reads_ready += [ReadReady(read.read, None) for read in self.leading.reads if read.asker is None]
@@ -382,8 +379,8 @@ class Replica:
         self.configurations_moved()
 
     def drop_configurations_from(self, index: Index) -> None:
-        """Return to the configuration before `index`, because entries from there on were replaced
-        (rule 66)."""
+        """Revert to the configuration before `index`, because the log was truncated there (rule
+        66)."""
         if self.configuration_index >= index > 0:
             self.configurations = [pair for pair in self.configurations if pair[0] < index]
             self.configurations_moved()
@@ -405,7 +402,7 @@ class Replica:
         self.out.write = LogWrite(self.sequence, self.saved, self.log.take_unsaved(self.sequence))
 
     def report_committed(self) -> None:
-        """Report what may be applied: what is committed, and durable on this server (rule 50)."""
+        """Report the index that may be applied: committed and locally durable (rule 50)."""
         at = self.configurations[-1][0] if self.configurations else 0
         if at > self.log.commit:
             at, _ = self.configuration_at(self.log.commit)

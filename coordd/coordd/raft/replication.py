@@ -45,8 +45,8 @@ def append(r: Replica, leading: Leadership, entries: list[bytes]) -> Index:
 
 
 def track_members(r: Replica, leading: Leadership, now: float) -> None:
-    """Begin to replicate to new members, and let departed ones hear that they are out (rules 43,
-    68)."""
+    """Start replicating to new members, and mark removed ones as departing so that they learn of
+    their removal (rules 43, 68)."""
     configuration = r.configuration
     invariant(configuration is not None, "a leader without a configuration")
     members = {m.id for m in configuration.members if m.id != r.me} if configuration else set()
@@ -60,8 +60,8 @@ def track_members(r: Replica, leading: Leadership, now: float) -> None:
 
 
 def track_departed(r: Replica, leading: Leadership, now: float) -> None:
-    """Tell servers of earlier configurations that they are out. A new leader can't know whether the
-    one before has told them (rule 68)."""
+    """Track servers of earlier configurations as departing. A new leader can't know whether they
+    have learned of their removal (rule 68)."""
     known = {member.id for _, configuration in r.configurations for member in configuration.members}
     for peer in sorted(known - leading.peers.keys() - {r.me}):
         _track(r, leading, peer, now).departing_since = now
@@ -93,7 +93,8 @@ def _track(r: Replica, leading: Leadership, peer: ServerId, now: float) -> Progr
 
 
 def flush(r: Replica, leading: Leadership, now: float) -> None:
-    """Send every follower what it may have now. A leader whose disk hangs sends nothing (rule 99)."""
+    """Send each follower the appends that flow control allows. A leader with a stalled disk sends
+    nothing (rule 99)."""
     if r.stalled:
         leading.commit_notice_due = math.inf
         return
@@ -114,14 +115,14 @@ def flush(r: Replica, leading: Leadership, now: float) -> None:
 
 
 def _tell_of_commits(r: Replica, leading: Leadership, unaware: list[Progress], now: float) -> None:
-    """Send an empty append to followers that no other message has told of a commit in time. If it
-    is lost, the next heartbeat says the same."""
+    """Send an empty append to followers that have not received the commit index in time. If it is
+    lost, the next heartbeat carries the index."""
     if leading.commit_notice_due == math.inf:
         leading.commit_notice_due = now + r.settings.notice_delay
     if now < leading.commit_notice_due:
         return
     leading.commit_notice_due = math.inf
-    for progress in unaware:  # an answer would say nothing new
+    for progress in unaware:  # no response is needed
         _send_slice(r, progress, r.log.last_term, LogSlice(r.log.last + 1, [], ()), now, notice=True)
 
 
@@ -165,9 +166,9 @@ def _send_slice(
 
 
 def _fetch(r: Replica, progress: Progress) -> None:
-    """Ask for entries that are on disk only, or for a snapshot if they are compacted."""
+    """Request a disk read of evicted entries, or a snapshot if they have been compacted."""
     if progress.next <= r.log.base_index:
-        if not r.stateless:  # else there is nothing to make one of
+        if not r.stateless:  # a snapshot needs a state
             snapshots.send(r, progress)
     elif not progress.reading:
         progress.reading = True
@@ -177,8 +178,8 @@ def _fetch(r: Replica, progress: Progress) -> None:
 
 
 def entries_read(r: Replica, event: EntriesRead, now: float) -> None:
-    """Send entries that came from the disk, unless the follower needs others by now. The next
-    `flush` asks for those."""
+    """Send entries read from disk, unless the follower now needs different ones. The next `flush`
+    requests those."""
     progress = r.leading.peers.get(event.peer) if r.leading else None
     if progress is None or progress.session != event.session:
         return
@@ -196,11 +197,13 @@ def handle_append_response(r: Replica, message: AppendResponse, now: float) -> N
     progress = _progress_of(r, message.sender, message.session, message.boot, now)
     if progress is None:
         return
-    refilling = message.refilling and progress.whole_boot != message.boot  # else it was said before that it is whole
-    if not refilling:
+    resyncing = (
+        message.refilling and progress.whole_boot != message.boot
+    )  # ignore a reordered response once this boot has reported a complete log
+    if not resyncing:
         progress.whole_boot = message.boot
-    if progress.refilling != refilling:
-        progress.refilling = refilling
+    if progress.refilling != resyncing:
+        progress.refilling = resyncing
         r.recount = True
     if message.rejected is not None:
         _handle_rejection(r, progress, message)
@@ -217,8 +220,8 @@ def handle_append_response(r: Replica, message: AppendResponse, now: float) -> N
 
 
 def _snapshot_overtaken(r: Replica, progress: Progress) -> bool:
-    """Return whether the follower can do without its snapshot, because other messages have brought
-    it far enough (rule 81)."""
+    """Cancel the snapshot and return True if other messages have already caught the follower up far
+    enough (rule 81)."""
     if progress.state is not ProgressState.SNAPSHOT or progress.match < r.log.base_index:
         return False
     r.out.stop_snapshot.append(progress.peer)
@@ -226,8 +229,8 @@ def _snapshot_overtaken(r: Replica, progress: Progress) -> bool:
 
 
 def _handle_rejection(r: Replica, progress: Progress, message: AppendResponse) -> None:
-    """Go back to the last entry that can agree: the last one here whose term is not above that of
-    the follower's hint (rule 38)."""
+    """Move `next` back to the last entry that can match: the last one whose term is at most the
+    follower's hint term (rule 38)."""
     rejected = message.rejected or 0
     stale = (
         progress.state is ProgressState.SNAPSHOT
@@ -241,7 +244,8 @@ def _handle_rejection(r: Replica, progress: Progress, message: AppendResponse) -
     back_to, _ = r.log.last_at_or_below(min(message.index, progress.next - 1), message.hint_term)
     if progress.state is ProgressState.REPLICATE:
         progress.probe()
-    # Never the same place twice: where our own terms are no longer known, the search above may end where it began.
+    # Always move back: where terms have been compacted, the search above may return its starting
+    # point.
     progress.next = max(progress.match, min(back_to, rejected - 1)) + 1
     progress.probe_sent = False
     r.log_event("rejected", peer=progress.peer, at=rejected, next=progress.next)
@@ -282,19 +286,19 @@ def heartbeat(r: Replica, leading: Leadership, now: float) -> None:
 
 
 def _absent(r: Replica, leading: Leadership, now: float) -> tuple[Absent, ...]:
-    """Return the followers that are silent. A disk may be put back while its server is away, and this
-    leader may be gone when the server comes back (rule 111)."""
-    found = []
+    """Return records of the unresponsive followers. A disk may be rolled back while its server is
+    down, and the leader may have changed when the server returns (rule 111)."""
+    absent = []
     for peer, progress in leading.peers.items():
-        # The term is noted while the log still has it.
+        # Record the term before compaction drops it.
         progress.end = max(progress.end, (r.log.term(progress.match) or 0, progress.match))
         if now - progress.contact <= r.election_timeout:
             continue
         if progress.boot:
-            found.append(Absent(peer, progress.boot, max(progress.owed, progress.end)))
+            absent.append(Absent(peer, progress.boot, max(progress.owed, progress.end)))
         elif progress.before:
-            found.append(progress.before)
-    return tuple(found)
+            absent.append(progress.before)
+    return tuple(absent)
 
 
 def handle_heartbeat_response(r: Replica, message: HeartbeatResponse, now: float) -> None:
@@ -315,22 +319,22 @@ def handle_heartbeat_response(r: Replica, message: HeartbeatResponse, now: float
 
 
 def _nudge(r: Replica, progress: Progress, now: float) -> None:
-    """Send an empty append, because everything on its way to this follower may be lost, and nothing
-    else would show it (rules 40, 41, 47). Entries would be too much: a follower with a slow disk
-    would get the same ones with every heartbeat."""
+    """Send an empty append to detect whether all in-flight appends were lost, which nothing else
+    would reveal (rules 40, 41, 47). It carries no entries, or a follower with a slow disk would get
+    duplicates with every heartbeat."""
     previous_term = r.log.term(progress.next - 1)
     if previous_term is None:
-        progress.probe()  # compacted meanwhile: begin again where it stands
+        progress.probe()  # compacted meanwhile: restart from the match index
     else:
         _send_slice(r, progress, previous_term, LogSlice(progress.next, [], ()), now)
 
 
 def _progress_of(r: Replica, peer: ServerId, session: int, boot: int, now: float) -> Progress | None:
-    """Return the sender's progress, or None if the answer belongs to an earlier session or life. A
-    new boot id shows that the follower has restarted."""
+    """Return the sender's progress, or None if the response is from an earlier session or boot. A
+    new boot id means that the follower has restarted."""
     progress = r.leading.peers.get(peer) if r.leading else None
     if progress is None or progress.session != session or boot < progress.boot:
-        return None  # of another session, or of a life that is over
+        return None
     progress.contact = now
     if progress.boot not in (0, boot):
         r.log_event("peer restarted", peer=peer, match=progress.match)
@@ -359,7 +363,7 @@ def handle_append(r: Replica, message: AppendEntries, now: float) -> None:
         return
     log = r.log
     if message.previous_index < log.commit:
-        _acknowledge(r, message, log.commit)  # everything committed is equal everywhere
+        _acknowledge(r, message, log.commit)  # committed entries match on every server
         return
     if log.term(message.previous_index) != message.previous_term:
         _reject(r, message)
@@ -373,8 +377,8 @@ def handle_append(r: Replica, message: AppendEntries, now: float) -> None:
 
 
 def _take(r: Replica, conflict: Index, piece: LogSlice) -> None:
-    """Replace entries from the first conflict on. An append that comes late must not cut off what
-    came after it (rule 34)."""
+    """Replace entries from the first conflict on. A delayed append must not truncate later entries
+    that match (rule 34)."""
     if conflict <= r.log.last:
         r.drop_configurations_from(conflict)
     r.log.replace_from(conflict, piece)
@@ -386,9 +390,9 @@ def _take(r: Replica, conflict: Index, piece: LogSlice) -> None:
 def _acknowledge(r: Replica, message: AppendEntries, index: Index) -> None:
     if message.notice:
         return
-    refilling = r.promised[1] > 0 and r.lacks_acknowledged_entries(r.log.last, r.log.last_term)
+    resyncing = r.promised[1] > 0 and r.lacks_acknowledged_entries(r.log.last, r.log.last_term)
     r.out.messages_after_persist.append(
-        AppendResponse(r.term, r.me, message.sender, message.session, r.boot, index, refilling=refilling)
+        AppendResponse(r.term, r.me, message.sender, message.session, r.boot, index, refilling=resyncing)
     )
 
 
@@ -418,7 +422,8 @@ def handle_heartbeat(r: Replica, message: Heartbeat, now: float) -> None:
     r.absent = message.absent
     if not r.installing:
         r.owe(message.owed)
-    # What an earlier life acknowledged may be gone, and what was replaced then be back, if the disk forgot (rule 111).
+    # After a disk rollback, entries acked in an earlier boot may be gone and overwritten ones back
+    # (rule 111).
     if not r.installing and message.heard_in == r.boot:
         r.log.commit = max(r.log.commit, min(message.commit, r.log.last))
     r.send(

@@ -42,8 +42,7 @@ def _awaited(r: Replica, peer: ServerId, session: int) -> Progress | None:
 
 
 def sent(r: Replica, event: SnapshotSent) -> None:
-    """Ask the follower whether it has installed the snapshot, since its own acknowledgement may be
-    lost."""
+    """Probe whether the follower has installed the snapshot, since its ack may be lost."""
     progress = _awaited(r, event.peer, event.session)
     if progress is not None:
         progress.probe()
@@ -83,13 +82,14 @@ def _superfluous(r: Replica, snapshot: SnapshotMeta, leader: ServerId, session: 
     if snapshot.index > r.log.commit:
         if r.log.term(snapshot.index) != snapshot.term:
             return False
-        r.log.commit = snapshot.index  # the log has it all: keep the entries behind it
+        r.log.commit = snapshot.index  # the log already covers the snapshot: keep the later entries
     _acknowledge(r, leader, session, r.log.commit)
     return True
 
 
 def installed(r: Replica, event: SnapshotInstalled) -> None:
-    """Begin log and state at the snapshot. Its members count, whatever the old log said (rule 73)."""
+    """Reset the log to the snapshot. The snapshot's configuration overrides any in the old log
+    (rule 73)."""
     snapshot = event.snapshot
     r.log.reset(snapshot.index, snapshot.term)
     r.reported = snapshot.index
@@ -103,8 +103,8 @@ def installed(r: Replica, event: SnapshotInstalled) -> None:
 
 
 def _acknowledge(r: Replica, leader: ServerId, session: int, index: Index) -> None:
-    """Tell the leader of this term how far the log reaches. Any other server is told nothing: an
-    answer under a newer term would depose it."""
+    """Ack `index` to the sender only if it is the current leader. Any other server would be deposed
+    by a response with a newer term."""
     if leader == r.leader:
         r.send_after_persist(
             AppendResponse(
@@ -123,8 +123,8 @@ def _acknowledge(r: Replica, leader: ServerId, session: int, index: Index) -> No
 
 
 def streamed_behind(r: Replica, now: float) -> list[Index]:
-    """Return the position of each follower that answers. The leader's log is cut behind them only
-    if it grows too long."""
+    """Return the log position of each responsive follower. The leader compacts past these only if
+    its log grows too long."""
     peers = r.leading.peers.values() if r.leading else ()
     return [
         progress.match if progress.state is ProgressState.REPLICATE else progress.next - 1
@@ -134,7 +134,7 @@ def streamed_behind(r: Replica, now: float) -> list[Index]:
 
 
 def asked(r: Replica, event: CompactionAsked) -> None:
-    """Allow the log to be cut, up to what is applied and durable (rule 10)."""
+    """Allow compaction, but only of entries that are applied and durable (rule 10)."""
     safe = min(event.index, r.log.applied, r.log.durable)
     if safe > r.log.base_index and not r.installing:
         r.out.compact = safe

@@ -1,19 +1,19 @@
-"""Measures how long to wait for a leader (the idea of Dynatune). Pure.
+"""Adaptive election timeout (after Dynatune). Pure.
 
-A timeout that fits one rack makes servers on two continents elect for ever, and one that fits those
-leaves a rack waiting. So the timeout is measured, between a floor and a ceiling from the settings:
+A timeout tuned for one rack causes endless elections across continents, and one tuned for a WAN
+slows failover in a rack. So the timeout is measured, between a configured floor and ceiling:
 
-- The leader measures how long a majority takes to answer a heartbeat, and how long its own disk
-  takes for a write. With 40 ms for an answer it wants 10 x 40 = 400 ms, and tells its followers.
-- A follower waits for the longest of what the leader told, its own floor, and what its own disk
-  needs. Here that is 400 ms, although the settings say 300 ms.
-- What is told rises at once. It falls only after less was wanted for 30 s.
-- A vote that comes too late to count shows a candidate that its timer was too short. It waits
-  longer from then on, until it hears a leader.
+- The leader measures the heartbeat RTT to a quorum, and its own disk latency. With an RTT of 40 ms
+  it announces 10 x 40 = 400 ms to its followers.
+- A follower uses the maximum of the announced timeout, its floor, and the timeout that its own disk
+  needs. Here that is 400 ms, although 300 ms is configured.
+- The announced timeout rises immediately. It falls only after 30 s of lower measurements.
+- A vote that arrives too late shows a candidate that its timer was too short. It waits longer until
+  it hears from a leader.
 
-No safety rests on any of this. A lease counts on the floor alone, and followers keep their promise
-to a leader for what it told, never for less than the floor (rules 25, 59). What the own disk needs
-lengthens only the own timer: the others don't know of it (rule 16).
+Safety depends on none of this. Leases use only the floor, and leader stickiness lasts for the
+announced timeout, never less than the floor (rules 25, 59). A slow local disk lengthens only the
+local timer, because the other servers don't know about it (rule 16).
 
 Invariant: floor <= ignore_votes_for <= election_timeout <= ceiling. Times are monotonic seconds.
 """
@@ -25,7 +25,7 @@ _TRIPS = 10
 """A campaign takes four trips. Ten leave room for slower ones."""
 _SYNCS = 5
 _STEPS = 4
-"""Timeouts are told in quarters of the floor. Otherwise each measurement would change them."""
+"""Timeouts are rounded up to quarters of the floor, so that they don't change with every sample."""
 _ROUNDING = 1e-6
 _FALL_AFTER = 30.0
 _PATIENCE = 1.5
@@ -33,9 +33,9 @@ _TRIPS_KEPT, _TRIPS_LEAST = 16, 4
 _TYPICAL = 0.75
 _WRITES_KEPT = 200
 _WRITES_LEAST = 20
-"""Fewer durations say nothing. With up to a hundred the slowest one counts: an election costs a
-server only a write or two, and a slow disk should not have to take part in fifty elections before
-its timeout fits."""
+"""Fewer samples are not meaningful. With up to 100 samples the slowest one counts: an election
+costs a server only a write or two, and a slow disk should not need fifty elections before its
+timeout adapts."""
 _LOOK_EVERY = 8
 
 
@@ -50,12 +50,12 @@ class Timing:
         self.election_timeout = floor
         """The present election timeout."""
         self.ignore_votes_for = floor
-        """For so long after hearing a leader this server ignores requests for votes."""
+        """The duration of leader stickiness."""
         self._told = floor
-        """What the leader told last. A new leader goes on from what it was told before."""
+        """The timeout last announced by a leader. A new leader starts from this value."""
         self._lower_since: float | None = None
         self._lower_peak = floor
-        """The longest timeout that was wanted since less than `_told` was wanted."""
+        """The highest target timeout since the target fell below `_announced`."""
         self._patience = 0.0
         self._trips: deque[float] = deque(maxlen=_TRIPS_KEPT)
         self._trip_due = float("-inf")
@@ -66,14 +66,14 @@ class Timing:
         self._looked_at = 0
         self._disk_wants = 0.0
 
-    # --- the own disk -------------------------------------------------------------------------------------------------
+    # --- --- local disk ---------------------------------------------------------------------------------------------------
 
     def handed_over(self, sequence: int, now: float) -> None:
         self._under_way.append((sequence, now))
 
     def durable(self, sequence: int, now: float) -> None:
-        """Measure a group of writes that became durable together. It began when the disk had
-        finished the group before."""
+        """Sample the latency of a batch of writes, excluding the time it waited for the previous
+        batch."""
         began = None
         while self._under_way and self._under_way[0][0] <= sequence:
             _, at = self._under_way.popleft()
@@ -94,14 +94,14 @@ class Timing:
         self._lower_since = None
 
     def confirmed(self, trip: float, now: float) -> None:
-        """Note at the leader that a majority has answered a heartbeat after `trip` seconds. Of
-        heartbeats for reads, which may be very many, only a few are noted."""
+        """Record that a quorum acked a heartbeat after `trip` seconds. Samples are rate-limited,
+        because reads can trigger many heartbeats."""
         if now >= self._trip_due:
             self._trip_due = now + self._interval / 2
             self._trips.append(trip)
 
     def announce(self, now: float) -> float:
-        """Return the timeout that the leader tells with its next heartbeat."""
+        """Return the timeout to announce in the next heartbeat."""
         wanted = self._disk_wants
         if len(self._trips) >= _TRIPS_LEAST:
             self._patience = 0.0
@@ -119,18 +119,18 @@ class Timing:
         return self._told
 
     def heard_leader(self, told: float) -> None:
-        """Take over the timeout that the leader told, or 0 if it told none."""
+        """Adopt the timeout that the leader announced; 0 means none."""
         self._patience = 0.0
         if told:
             self._told = self._fitting(told)
         self._decide()
 
     def late_vote(self, after: float) -> None:
-        """Note that a vote came `after` seconds, when the campaign was over already."""
+        """Record a vote that arrived `after` seconds into a campaign that had already timed out."""
         self._patience = max(self._patience, _PATIENCE * after)
         self._decide()
 
-    # --- what follows -------------------------------------------------------------------------------------------------
+    # --- --- resulting timeouts -------------------------------------------------------------------------------------------
 
     def _decide(self) -> None:
         self.ignore_votes_for = self._told
@@ -143,5 +143,5 @@ class Timing:
 
 
 def _quantile(values: deque[float], share: float) -> float:
-    """Return the value at this share of the sorted values (nearest rank)."""
+    """Return the given quantile of the values (nearest rank)."""
     return sorted(values)[math.ceil(share * len(values)) - 1]
