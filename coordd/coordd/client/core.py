@@ -34,6 +34,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from coordd.backoff import doubled
 from coordd.client.calls import Call, Policy, policy_of, require_crossing
 from coordd.client.exchange import Exchange, Send
 from coordd.client.sequencing import Numbering
@@ -629,7 +630,7 @@ class ClientCore:
                     self.taken(subscription, now)
             case Error(code=code, text=text) if code in _RETRY_CODES:
                 self.servers.suspect(subscription.server, now)
-                pause = min(_SUBSCRIBE_PAUSE * 2.0 ** min(subscription.refusals, 10), _LONGEST_SUBSCRIBE_PAUSE)
+                pause = doubled(_SUBSCRIBE_PAUSE, _LONGEST_SUBSCRIBE_PAUSE, subscription.refusals)
                 subscription.refusals += 1
                 if subscription.refusals == _REFUSALS_TO_TELL:
                     kind = type(subscription.query).__name__
