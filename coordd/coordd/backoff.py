@@ -1,4 +1,4 @@
-"""How long to wait: growing pauses between attempts, and the time in which an answer must be found."""
+"""Exponential backoff with jitter, and deadline budgets."""
 
 import random
 
@@ -9,20 +9,20 @@ def doubled(seconds: float, maximum: float, times: int = 1) -> float:
 
 
 class Backoff:
-    """A pause that doubles with each attempt, from `minimum` to `maximum` seconds."""
+    """A delay that doubles with each attempt, from `minimum` to `maximum` seconds."""
 
     def __init__(self, minimum: float, maximum: float) -> None:
         self._minimum, self._maximum = minimum, maximum
         self.seconds = minimum
-        """The next pause."""
+        """The next delay."""
 
     def next(self) -> float:
-        """Return the seconds to wait now."""
+        """Return the current delay in seconds, and double it for the next call."""
         seconds, self.seconds = self.seconds, doubled(self.seconds, self._maximum)
         return seconds
 
     def next_with_jitter(self) -> float:
-        """Return `next()` or less, by chance, so that many programs don't come back at the same moment."""
+        """Return a random 50 to 100% of `next()`, so that clients don't all retry at once."""
         return self.next() * random.uniform(0.5, 1.0)  # noqa: S311  spreads load, guards nothing
 
     def after(self, succeeded: bool) -> float | None:
@@ -33,11 +33,12 @@ class Backoff:
         return self.next()
 
     def reset(self) -> None:
-        """Begin with the least pause again."""
         self.seconds = self._minimum
 
 
 def time_to_work(left: float, share: float = 0.1, maximum: float = 1.0) -> float:
-    """Return how much of the seconds that a caller has left may be used before the answer is sent.
-    A share of them, `maximum` seconds at most, is kept for the way back."""
+    """Return how many of the `left` seconds before a caller's deadline may be spent on its request.
+
+    The fraction `share`, at most `maximum` seconds, is reserved for delivering the response.
+    """
     return left - min(share * left, maximum)

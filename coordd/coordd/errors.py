@@ -1,4 +1,5 @@
-"""All errors that coordd raises. Their texts say what to do. Any other exception is a bug."""
+"""The exceptions that coordd raises. Their messages say what to do. Any other exception is a
+bug."""
 
 from typing import ClassVar
 
@@ -8,11 +9,12 @@ class CoorddError(Exception):
 
 
 class ConfigError(CoorddError):
-    """A setting is wrong. The text names the file, the key and the allowed values. Daemons exit with 2."""
+    """A setting is invalid. The message names the file, the key and the allowed values. Daemons
+    exit with 2."""
 
 
 class StorageError(CoorddError):
-    """The data folder can't be used. The text names the path. Daemons exit with 3."""
+    """The data directory is unusable. The message names the path. Daemons exit with 3."""
 
 
 class DamagedError(StorageError):
@@ -28,7 +30,7 @@ class UnsupportedError(CoorddError):
 
 
 class InUseError(CoorddError):
-    """An address or a data folder belongs to another process. Daemons exit with 4."""
+    """Another process is using an address or the data directory. Daemons exit with 4."""
 
 
 class TransportError(CoorddError):
@@ -48,7 +50,7 @@ class RequestError(CoorddError):
 
 
 class NotLeaderError(RequestError):
-    """This server does not lead. The request had no effect."""
+    """This server is not the leader. The request had no effect."""
 
     code = "not-leader"
 
@@ -60,7 +62,7 @@ class NoLeaderError(RequestError):
 
 
 class BusyError(RequestError):
-    """A limit is reached. The request had no effect. Try again after a pause."""
+    """A limit was reached. The request had no effect. Retry with backoff."""
 
     code = "busy"
 
@@ -72,39 +74,40 @@ class DeniedError(RequestError):
 
 
 class NotFoundError(RequestError):
-    """The thing that the request names does not exist."""
+    """The requested resource does not exist."""
 
     code = "not-found"
 
 
 class InvalidError(RequestError):
-    """The request itself is wrong. Trying again will not help."""
+    """The request is invalid. Retrying will not help."""
 
     code = "invalid"
 
 
 class ConflictError(RequestError):
-    """A condition did not hold, such as a fence or a name that is in use. Nothing was changed."""
+    """A precondition failed, such as a stale fence or a name already in use. Nothing was
+    changed."""
 
     code = "conflict"
 
 
 class TimedOutError(RequestError):
-    """The request has waited in vain. It had no effect."""
+    """The request timed out. It had no effect."""
 
     code = "timed-out"
 
 
 class NoAnswerError(TimedOutError):
-    """The cluster has not answered in time. It can't be reached, or has too much to do."""
+    """The cluster did not respond in time: it is unreachable or overloaded."""
 
 
 class LockTakenError(TimedOutError):
-    """Others have held the lock during the whole wait."""
+    """The wait timed out while the lock was held by others."""
 
 
 class NoJobError(TimedOutError):
-    """The queue has been empty during the whole wait."""
+    """The wait timed out while the queue was empty."""
 
 
 class OutcomeUnknownError(RequestError):
@@ -114,21 +117,20 @@ class OutcomeUnknownError(RequestError):
 
 
 class UnknownClientError(RequestError):
-    """The registration that numbers this client's writes has expired. Writes without a reply may or
-    may not have taken effect."""
+    """The client's registration for write deduplication expired. Unacknowledged writes may or may
+    not have taken effect."""
 
     code = "unknown-client"
 
 
 class CompactedError(RequestError):
-    """The history of keys no longer has this revision. `hint` is the oldest revision from which
-    changes can be followed."""
+    """The revision has been compacted. `hint` is the oldest revision that can still be watched."""
 
     code = "compacted"
 
 
 class FutureRevisionError(RequestError):
-    """This revision is not reached yet."""
+    """The revision is newer than the current revision."""
 
     code = "future"
 
@@ -140,13 +142,14 @@ class HistoryOffError(RequestError):
 
 
 class NoPathError(RequestError):
-    """No datacenter of this name is joined or can be reached now. The request had no effect."""
+    """The remote datacenter is not joined or is unreachable. The request had no effect."""
 
     code = "no-path"
 
 
 class MovedError(RequestError):
-    """These keys live in another cluster, where clients follow them. The request had no effect."""
+    """The keys have moved to another cluster; clients follow the redirect. The request had no
+    effect."""
 
     code = "moved"
 
@@ -176,12 +179,12 @@ def request_error(code: str, text: str, hint: str = "") -> RequestError:
 
 
 class InvariantError(CoorddError):
-    """The program contradicts itself. The process must end, or the damage could spread."""
+    """An internal invariant is violated. The process must exit before the damage spreads."""
 
 
 def invariant(condition: bool, text: str, **facts: object) -> None:
-    """Check a condition that must always hold. Unlike `assert`, the check can't be switched off.
-    Raises: InvariantError with the facts in its text."""
+    """Raise InvariantError, with `facts` in its message, if `condition` is false. Unlike `assert`,
+    this can't be disabled."""
     if not condition:
         shown = ", ".join(f"{key}={value!r}" for key, value in facts.items())
         raise InvariantError(f"{text} ({shown})" if shown else text)

@@ -10,26 +10,27 @@ import msgspec
 Index: TypeAlias = int
 """Position in the log, from 1. 0 is the position before the first entry."""
 Term: TypeAlias = int
-"""Term of Raft, from 1. 0 is the term before the first election."""
+"""Raft term, from 1. 0 is the term before the first election."""
 End: TypeAlias = tuple[Term, Index]
 """Term and index of the last entry of a log. The greater one is more up to date (thesis 3.6.1)."""
 
 ServerId = NewType("ServerId", str)
-"""Identity of a server, `name#incarnation`. With an emptied disk it gets a new one (rule 75)."""
+"""Server identity, `name#incarnation`. A server whose disk is wiped gets a new one (rule 75)."""
 
 
 def make_server_id(name: str, incarnation: str) -> ServerId:
-    """Join the name of a server and its incarnation, the 32 hexadecimal digits in its data folder."""
+    """Build an id from a server's name and its incarnation, the 32 hex digits stored in its data
+    directory."""
     return ServerId(f"{name}#{incarnation}")
 
 
 def server_name(server: ServerId) -> str:
-    """Return the name in an identity, as the operator has written it in the configuration file."""
+    """Return the name part of a server id, as written in the configuration file."""
     return server.partition("#")[0]
 
 
 class HardState(msgspec.Struct, frozen=True, array_like=True):
-    """What a server of Raft must remember. Nothing is synced for the commit index alone."""
+    """Raft's persistent state. A change of only the commit index does not trigger an fsync."""
 
     term: Term = 0
     vote: ServerId | None = None
@@ -57,7 +58,8 @@ class Member(msgspec.Struct, frozen=True):
     (`server/peers/key_rotation.py`). Never empty, and never set below feature level 2. An unset
     value is not encoded, as for `standby`."""
     admitted: Literal[True] | msgspec.UnsetType = msgspec.UNSET
-    """The leader admitted this server by itself (`server/leader/auto_join.py`), from level 7 on."""
+    """The leader added this server automatically (`server/leader/auto_join.py`). Since feature
+    level 7."""
 
     @property
     def name(self) -> str:
@@ -100,8 +102,8 @@ class Configuration(msgspec.Struct, frozen=True):
 
     def named(self, name: str) -> Member | None:
         """Return the member with this name. If two members have it, return the one that stays."""
-        found = [m for m in self.members if m.name == name]
-        return next((m for m in found if m.id not in self.leaving), found[0] if found else None)
+        matches = [m for m in self.members if m.name == name]
+        return next((m for m in matches if m.id not in self.leaving), matches[0] if matches else None)
 
 
 TermRun: TypeAlias = tuple[Index, Term]
@@ -109,18 +111,18 @@ TermRun: TypeAlias = tuple[Index, Term]
 
 
 def runs_between(runs: Sequence[TermRun], first: Index, last: Index) -> tuple[TermRun, ...]:
-    """Return the runs from `first` to `last`. The given ones must begin at or before `first`."""
+    """Return the runs that cover `first` to `last`. `runs` must start at or before `first`."""
     if last < first:
         return ()
     if first >= runs[-1][0]:  # the common case: one term
         return ((first, runs[-1][1]),)
     position = bisect_right(runs, first, key=lambda run: run[0]) - 1
-    found = [(first, runs[position][1])]
+    covering = [(first, runs[position][1])]
     for run in runs[position + 1 :]:
         if run[0] > last:
             break
-        found.append(run)
-    return tuple(found)
+        covering.append(run)
+    return tuple(covering)
 
 
 class LogSlice(msgspec.Struct, frozen=True, array_like=True):
@@ -154,8 +156,8 @@ class LogSlice(msgspec.Struct, frozen=True, array_like=True):
 
 
 class LogWrite(msgspec.Struct, frozen=True):
-    """Something to be made durable at once. The term and vote of a write become durable before the
-    entries of any later write (rule 3)."""
+    """An atomic, durable log write. Its term and vote become durable before the entries of any
+    later write (rule 3)."""
 
     sequence: int
     """Number of the write. It rises by one with each write of this process."""
@@ -166,7 +168,8 @@ class LogWrite(msgspec.Struct, frozen=True):
 
 
 class Base(msgspec.Struct, frozen=True):
-    """The point up to which the log was deleted, and what must be known about it (rules 73, 85)."""
+    """The point up to which the log was compacted, with the metadata as of that entry (rules 73,
+    85)."""
 
     index: Index = 0
     term: Term = 0

@@ -1,4 +1,4 @@
-"""The installed version, read only when it is asked for, and the option `--version` of the daemons."""
+"""The installed version, loaded lazily, and the daemons' `--version` option."""
 
 import argparse
 import functools
@@ -14,7 +14,7 @@ def version() -> str:
 
 
 class ShowVersion(argparse.Action):
-    """Prints the name and version of the program, and ends it with exit code 0."""
+    """Prints the program's name and version, and exits with 0."""
 
     def __init__(self, option_strings: list[str], dest: str) -> None:
         super().__init__(option_strings, dest, nargs=0, help="show the version and exit")

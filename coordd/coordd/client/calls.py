@@ -1,9 +1,9 @@
-"""The state of one call, and the rules for repeating it.
+"""The state of one call, and its retry policy.
 
-A **call** is what the application asks for. It may take several **attempts**, each a request to one
-server. Example: a write is sent to server A, which doesn't answer for 1 s. The client sends the
-same write, under the same number, to server B. Now the call has two open attempts, and the first
-answer to either ends it.
+A **call** is one operation of the application. It may take several **attempts**, each a request to
+one server. For example, server A does not answer a write within 1 s, so the client sends the write
+to server B with the same sequence number. The call now has two open attempts, and the first reply
+completes it.
 """
 
 import enum
@@ -39,14 +39,15 @@ def pause_after(refusals: int, rng: random.Random) -> float:
 
 
 class Policy(enum.Enum):
-    """How a request may be sent again when its answer is lost."""
+    """How a request may be retried when its reply is lost."""
 
     REPEAT = "repeat"
-    """At any time: the request changes nothing, or has the same effect once and twice."""
+    """At any time: the request is read-only or idempotent."""
     NUMBER = "number"
-    """Under the same number, which the core assigns: the servers apply it only once."""
+    """With the same sequence number, which the core assigns: the servers deduplicate the write."""
     NUMBERED = "numbered"
-    """Unchanged: the write is forwarded for another client and carries that client's number."""
+    """Unchanged: the write is forwarded for another client and carries that client's sequence
+    number."""
     ONCE = "once"
     """Never, if a server may have received it: the write would take effect twice."""
 
@@ -57,7 +58,7 @@ class Policy(enum.Enum):
 
 
 def policy_of(body: Body | LocalBody) -> Policy:
-    """Return how a request may be repeated without a number of this client."""
+    """Return the retry policy of a request to which this client assigns no sequence number."""
     match body:
         case Write(client=0):
             return Policy.ONCE
@@ -77,7 +78,7 @@ def policy_of(body: Body | LocalBody) -> Policy:
 
 
 def require_crossing(body: Body | LocalBody, server: str, datacenter: str) -> None:
-    """Check that a request can be asked of another datacenter. Raises: InvalidError."""
+    """Raise InvalidError if the request can't be forwarded to a remote datacenter."""
     name = type(body).__name__
     if isinstance(body, LocalBody):
         raise InvalidError(f"{name} is asked of this host's agent, and not of datacenter {datacenter}")
@@ -86,7 +87,8 @@ def require_crossing(body: Body | LocalBody, server: str, datacenter: str) -> No
 
 
 def any_server_will_do(body: Body) -> bool:
-    """Return whether followers can answer the request too. To all others they answer `not-leader`."""
+    """Return whether a follower can serve the request. Followers reject other requests with
+    `not-leader`."""
     match body:
         case Write():
             return False

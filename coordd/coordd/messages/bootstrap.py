@@ -1,8 +1,8 @@
-"""Messages between servers without a cluster that found one (`server/bootstrap/protocol.py`).
+"""Messages of the Paxos-like protocol that bootstraps a cluster (`server/bootstrap/protocol.py`).
 
-    s1 -> s2, s3:   Ask(ballot 1)      promise to follow this ballot
-    s2, s3 -> s1:   Free(ballot 1)     promised; here is my membership data
-    s1 -> s2, s3:   Found(ballot 1)    the cluster has this configuration
+    s1 -> s2, s3:   Prepare(ballot 1)    promise to follow this ballot
+    s2, s3 -> s1:   Promise(ballot 1)    promised; here is my membership data
+    s1 -> s2, s3:   Commit(ballot 1)     the cluster has this configuration
 
 Any message may be lost.
 """
@@ -14,27 +14,28 @@ import msgspec
 from coordd.types import Configuration, Member, ServerId
 
 Ballot: TypeAlias = tuple[int, ServerId]
-"""Number of an attempt to found a cluster, and its founder. The greater of two ballots wins."""
+"""The number of a bootstrap attempt, and its proposer. The higher ballot wins."""
 NO_BALLOT: Ballot = (0, ServerId(""))
 
 
 class Ask(msgspec.Struct, frozen=True, array_like=True, tag="fa"):
-    """Founder to another server: promise to follow this ballot."""
+    """Asks a server to promise to follow the proposer's ballot."""
 
     ballot: Ballot
     cluster_name: str
     names: tuple[str, ...]
-    """Sorted names of the servers that are to found the cluster together."""
+    """Sorted names of the initial members."""
 
 
 class Wanted(msgspec.Struct, frozen=True, array_like=True, tag="fw"):
-    """To the founder: somebody told the sender to found the cluster. Only obstacles are answered."""
+    """Tells the proposer that the sender was asked to bootstrap. The proposer replies only if it
+    can't proceed."""
 
     sender: ServerId
 
 
 class Free(msgspec.Struct, frozen=True, array_like=True, tag="ff"):
-    """Answer to `Ask`: the sender belongs to no cluster and promises to follow this ballot."""
+    """Reply to `Prepare`: the sender belongs to no cluster and promises to follow this ballot."""
 
     ballot: Ballot
     member: Member
@@ -42,52 +43,52 @@ class Free(msgspec.Struct, frozen=True, array_like=True, tag="ff"):
 
 
 class Belongs(msgspec.Struct, frozen=True, array_like=True, tag="fb"):
-    """Answer to `Ask` or `Found`: the sender belongs to a cluster."""
+    """Reply to `Prepare` or `Commit`: the sender already belongs to a cluster."""
 
     ballot: Ballot
     sender: ServerId
     cluster_id: str
     configuration: Configuration | None
-    """The configuration with which that cluster was founded, if the sender took part."""
+    """That cluster's initial configuration, if the sender took part in its bootstrap."""
 
 
 class Overtaken(msgspec.Struct, frozen=True, array_like=True, tag="fo"):
-    """Answer to `Ask` or `Found`: the sender has promised to follow this other ballot."""
+    """Reply to `Prepare` or `Commit`: the sender has promised to follow this other ballot."""
 
     ballot: Ballot
     sender: ServerId
 
 
 class Refused(msgspec.Struct, frozen=True, array_like=True, tag="fr"):
-    """Answer to `Ask` or `Found`: an operator must do something first."""
+    """Reply to `Prepare` or `Commit`: an operator must intervene first."""
 
     sender: ServerId
     reason: str
 
 
 class Found(msgspec.Struct, frozen=True, array_like=True, tag="fd"):
-    """To a server that has promised to follow this ballot: this is the cluster's configuration."""
+    """Delivers the initial configuration to a server that has promised to follow this ballot."""
 
     ballot: Ballot
     configuration: Configuration
 
 
 class Here(msgspec.Struct, frozen=True, array_like=True, tag="fh"):
-    """From a server that hears no leader. Its disk may be empty, or its address may have changed.
-    The answer is the list of the cluster's servers, as for a client's `ServersRequest`."""
+    """Sent by a server that hears from no leader, perhaps because its disk is empty or its address
+    changed. The reply is the server list, as for a client's `ServersRequest`."""
 
     member: Member
     """The sender, as it would appear in a configuration."""
     cluster_id: str
     """Empty if the sender belongs to no cluster."""
     boot: int
-    """Number of the sender's last start."""
+    """The sender's boot counter."""
     level: int
     """The highest feature level that the sender supports."""
 
 
 class Outside(msgspec.Struct, frozen=True, array_like=True, tag="fu"):
-    """Second answer to `Here`: why the cluster does not admit the sender, and what to do."""
+    """Second reply to `JoinRequest`: why the cluster does not admit the sender, and what to do."""
 
     reason: str
 

@@ -42,7 +42,8 @@ def encode_peer(cluster_id: str, message: PeerMessage) -> bytes:
 
 
 def decode_peer(frame: bytes | memoryview) -> Envelope:
-    """Decode a message of another server. Raises: TransportError, also for another version."""
+    """Decode a message from a peer. Raises: TransportError if it is malformed or has another
+    protocol version."""
     try:
         envelope = _envelope.decode(frame)
     except UNREADABLE as error:
@@ -68,13 +69,13 @@ def decode_request(frame: bytes | memoryview) -> Request:
 
 
 def elsewhere(datacenter: str, body: Body, service: str = "", prepared: str = "") -> Elsewhere:
-    """Return the request that passes this one on to another datacenter."""
+    """Wrap a request body for forwarding to a remote datacenter."""
     return Elsewhere(datacenter, msgspec.Raw(_encoder.encode(body)), service, prepared)
 
 
 def asked_remote(request: Elsewhere) -> Body | None:
-    """Return what the other datacenter is asked for. None if it can't be read, or if it is to be
-    passed on once more, which no datacenter does."""
+    """Return the body of a forwarded request, or None if it is malformed or itself forwarded: only
+    one hop is allowed."""
     try:
         body = decode_body(request.body)
     except TransportError:

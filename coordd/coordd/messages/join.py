@@ -1,8 +1,7 @@
-"""Messages at the ports on which servers with the same secret find each other
+"""Messages on the join port, where servers that share a secret discover each other
 (`server/bootstrap/join.py`).
 
-Servers send a `Greeting`. Agents and other clients send an ordinary `Request` for the list of
-servers.
+Servers send a `Greeting`. Agents and other clients send an ordinary `Request` for the server list.
 """
 
 import msgspec
@@ -14,7 +13,7 @@ from coordd.messages.codec import decode_request
 from coordd.messages.entry import UNREADABLE
 
 MAX_MEETING_BYTES = 64 * 1024
-"""Largest message there. A configuration with a hundred members fits."""
+"""Largest message on the join port. A configuration with a hundred members fits."""
 
 
 class Greeting(msgspec.Struct, frozen=True, array_like=True, tag="gr"):
@@ -39,7 +38,8 @@ def encode_greeting(greeting: Greeting | GreetingAnswer) -> bytes:
 
 
 def decode_meeting(frame: bytes) -> Greeting | Request:
-    """Decode a message at such a port. Raises: TransportError if it is neither of the two kinds."""
+    """Decode a message received on the join port. Raises: TransportError if it is neither a
+    greeting nor a request."""
     try:
         return _greeting.decode(frame)
     except UNREADABLE:

@@ -1,4 +1,5 @@
-"""What has happened to nodes, services, checks, servers, locks and keys (`state/events`)."""
+"""The timeline: past events of nodes, services, checks, servers, locks and keys
+(`state/events`)."""
 
 from typing import Annotated
 
@@ -12,8 +13,8 @@ MAX_ROWS = 500
 
 
 class NoteLeader(CommandOfLevel7, frozen=True, tag="nl"):
-    """Say who leads in this term, and what his clock shows. The leader proposes this when its term
-    begins, and when its clock has moved away from the replicated time. It has no effect in another
+    """Record the leader of this term and its clock offset. The leader proposes this at the start of
+    its term, and when its clock drifts from the replicated time. It has no effect in another
     term."""
 
     term: Term
@@ -23,7 +24,7 @@ class NoteLeader(CommandOfLevel7, frozen=True, tag="nl"):
 
 
 class Before(RecordShape, frozen=True):
-    """A row of the timeline of another cluster, with the fields of `Happening`."""
+    """A timeline event imported from another cluster, with the fields of `TimelineEvent`."""
 
     time: Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
     kind: str
@@ -35,44 +36,44 @@ class Before(RecordShape, frozen=True):
 
 
 class BringPast(CommandOfLevel9, frozen=True, tag="bp"):
-    """Add what had happened before a backup was restored into this new cluster, the oldest first.
-    The same rows again change nothing. Permission: acl:write, as for the restore."""
+    """Import the timeline of a restored backup into this new cluster, oldest event first.
+    Idempotent. Permission: acl:write, as for the restore."""
 
     first: Annotated[int, msgspec.Meta(ge=1, le=1 << 40)]
     """Number of the first row, counted over all commands of one backup."""
     rows: Annotated[tuple[Before, ...], msgspec.Meta(max_length=MAX_ROWS)] = ()
     history: SetHistory | None = None
-    """How long the other cluster has kept the changes of keys."""
+    """The other cluster's retention setting for key history."""
 
 
 class ListTimeline(Wire, frozen=True, tag="qtl"):
-    """Return what has happened, the newest first. Result: Timeline. At most one of the four fields
-    at the beginning can be given."""
+    """List timeline events, newest first. Result: Timeline. At most one of `service`, `node`,
+    `lock` and `key` may be set."""
 
     service: str = ""
-    """Only what concerns this service: its instances, their checks, and the nodes on which it runs."""
+    """Only events of this service: its instances, their checks, and the nodes on which it runs."""
     node: str = ""
     lock: str | None = None
-    """Only the holders of locks whose names begin so, also those who gave their lock back."""
+    """Only holders, past and present, of locks with this name prefix."""
     key: str | None = None
-    """Only changes of keys that begin so. The cluster must keep a history of keys."""
+    """Only changes of keys with this prefix. Requires key history."""
     after: str = ""
-    """The `next` of the page before."""
+    """The `next` cursor of the previous page."""
     limit: int = 100
-    """At most so many rows, up to 500."""
+    """Maximum number of rows, up to 500."""
 
 
 class Happening(Row, frozen=True):
     time: int
-    """Nanoseconds of the Unix epoch, by the clock of the leader at that time."""
+    """Unix time in nanoseconds, by the clock of the leader at that time."""
     index: Index
-    """That of the log entry; 0 for what a backup has brought from another cluster. For the holder
-    of a lock: its fencing token."""
+    """The log index; 0 for an event imported from a backup. For a lock holder: its fencing
+    token."""
     kind: str
     """node, service, check, server, lock or key."""
     name: str
     what: str
-    """What has happened, in a word or two; the new status of a check."""
+    """The event in a word or two; for a check, its new status."""
     node: str = ""
     service: str = ""
     text: str = ""
@@ -82,6 +83,6 @@ class Happening(Row, frozen=True):
 class Timeline(Wire, frozen=True, tag="rtl"):
     rows: tuple[Happening, ...]
     next: str = ""
-    """Where the next page begins; "" after the last one. A page may be empty and yet have a next one."""
+    """Cursor of the next page; "" on the last page. An empty page may still have a next page."""
     reached: int = 0
-    """Everything since this time was looked at; 0 after the last page."""
+    """The scan has covered all events since this time; 0 on the last page."""

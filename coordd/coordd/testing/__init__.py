@@ -7,7 +7,7 @@
 
 With pytest, put `pytest_plugins = ["coordd.testing.fixtures"]` into conftest.py to get the fixtures
 `coordd_server` and `coordd_cluster`. The servers are child processes on free ports of the loopback
-interface. Their data is in a temporary folder. They end with this process, however it ends.
+interface. Their data is in a temporary directory. They exit when this process does, even if it is killed.
 """
 
 from coordd.testing.cluster import Cluster, Server

@@ -29,7 +29,7 @@ from coordd.testing.programs import LocalAgent, LocalServer
 _TOGETHER = {"heartbeat_ms": 50, "election_ms": 500}
 _ANSWER_SECONDS = 1.0
 _GROUPS = range(10, 90, 10)
-"""How far the ports of each group are above those of its server (docs/groups.md)."""
+"""Port offsets of the Raft groups from their server's ports (docs/groups.md)."""
 
 
 class Server(LocalServer):
@@ -42,15 +42,15 @@ class Server(LocalServer):
         self._cluster = cluster
 
     def partition(self) -> None:
-        """Disconnect the server from the network. Nothing gets through in either direction, and
-        connections stay open. Only the servers of groups still reach each other."""
+        """Partition the server from the network: traffic stops in both directions, but connections
+        stay open. The servers of Raft groups still reach each other."""
         self._cluster.links.cut(self.links, cut=True)
 
     def mend(self) -> None:
         self._cluster.links.cut(self.links, cut=False)
 
     def heal(self) -> None:
-        """Undo whatever was done to the server: reconnect it, and resume or start its process."""
+        """Undo all injected faults: reconnect the server, and resume or start its process."""
         if self.running:
             self.resume()
         self.start()
@@ -93,7 +93,7 @@ class Cluster:
         self.leader()
 
     def close(self) -> None:
-        """End all processes and remove their folder."""
+        """Kill all servers and remove their directory."""
         for server in self.servers:
             if server.running:
                 server.kill()
@@ -116,7 +116,7 @@ class Cluster:
         return Client(self.addresses, token=token, timeout=timeout)
 
     def leader(self, timeout: float = READY_SECONDS) -> Server:
-        """Wait until a server that can be reached is leader, and return it. Raises: ProcessError."""
+        """Wait until a reachable server is leader, and return it. Raises: ProcessError."""
         with Client(self.addresses, timeout=_ANSWER_SECONDS) as client:
             return wait_for("the election of a leader", lambda: self._find_leader(client), timeout)
 
@@ -136,7 +136,7 @@ class Cluster:
             agent.stop()
 
     def heal(self) -> None:
-        """Undo whatever was done to the servers. Wait until all of them answer and one is leader."""
+        """Undo all injected faults, and wait until every server responds and one is leader."""
         for server in self.servers:
             server.heal()
         with self.client(timeout=READY_SECONDS) as client:
@@ -197,9 +197,9 @@ class Cluster:
         return server
 
     def _hold_together(self) -> int:
-        """Hold the ports of a server and of all groups beside it, and return the first one. They are, one
-        after the other: for servers, for clients, where servers meet, and the relays to the last two.
-        Raises: ProcessError."""
+        """Reserve the ports of a server and its Raft groups, and return the first. Each has five
+        consecutive ports: Raft, client, join, and the relays to the last two. Raises:
+        ProcessError."""
         firsts = self._ports[: -_GROUPS.stop]
         for first in random.sample(firsts, len(firsts)):
             with contextlib.suppress(ProcessError), contextlib.ExitStack() as attempt:
@@ -208,7 +208,7 @@ class Cluster:
                         hold_port(attempt, range(port, port + 1))
                 self._held.push(attempt.pop_all())
                 return first
-        raise ProcessError(f"no ports are free together from {self._ports[0]} to {self._ports[-1]}")
+        raise ProcessError(f"no free block of ports from {self._ports[0]} to {self._ports[-1]}")
 
     def _link_between(self, server: Server, other: Server) -> dict[str, str]:
         """Create a link from one server to another, and return it as a row of [[moved]]."""

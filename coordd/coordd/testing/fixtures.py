@@ -1,9 +1,7 @@
-"""Fixtures for pytest. To use them, put `pytest_plugins = ["coordd.testing.fixtures"]` into
-conftest.py.
+"""pytest fixtures. Enable them with `pytest_plugins = ["coordd.testing.fixtures"]` in conftest.py.
 
-`coordd_server` is a cluster of one server, `coordd_cluster` one of three. Each is started once in a
-session, when a test first asks for it. Every test gets it complete and empty, whatever the test
-before has done to it.
+`coordd_server` is a cluster of one server, `coordd_cluster` a cluster of three. Each starts once
+per session, on first use, and is healed and cleared before every test.
 """
 
 from collections.abc import Iterator
@@ -33,7 +31,7 @@ def coordd_server(_shared_server: Cluster) -> Cluster:
 
 @pytest.fixture
 def coordd_cluster(_shared_cluster: Cluster) -> Cluster:
-    """A cluster of three servers. One of them may fail without stopping it."""
+    """A cluster of three servers, which tolerates one failure."""
     return _as_new(_shared_cluster)
 
 

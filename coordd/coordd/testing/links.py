@@ -1,7 +1,7 @@
-"""Relays between servers, and between clients and servers, that a test can interrupt.
+"""TCP relays with which a test can partition servers from each other and from clients.
 
-While a link is cut nothing gets through, and connections stay open, as in a network that loses
-every packet. What was sent meanwhile arrives after the link is mended.
+A partitioned link passes no traffic but keeps connections open, like a network that drops every
+packet. Data sent in the meantime arrives once the link is reconnected.
 """
 
 import asyncio
@@ -40,9 +40,9 @@ class Link:
 
     async def _pass_on(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with suppress(OSError):
-            while piece := await reader.read(_PIECE_BYTES):
+            while chunk := await reader.read(_PIECE_BYTES):
                 await self.mended.wait()
-                writer.write(piece)
+                writer.write(chunk)
                 await writer.drain()
 
 
@@ -66,7 +66,7 @@ class Links:
         return asyncio.run_coroutine_threadsafe(begin(), self._loop).result()
 
     def cut(self, links: list[Link], *, cut: bool) -> None:
-        """Cut or mend these links. Returns when that is done."""
+        """Partition or reconnect these links, and wait until that has taken effect."""
 
         async def change() -> None:
             for link in links:
@@ -91,7 +91,7 @@ class Links:
                 for task in tasks:
                     task.cancel()
                 await asyncio.gather(*tasks, return_exceptions=True)
-            await asyncio.sleep(0)  # the transports close in the next turn of the loop
+            await asyncio.sleep(0)  # the transports close in the next loop iteration
 
         asyncio.run_coroutine_threadsafe(end(), self._loop).result()
         self._loop.call_soon_threadsafe(self._loop.stop)

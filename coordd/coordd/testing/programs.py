@@ -1,4 +1,4 @@
-"""Servers and agents as child processes, each with its settings, data and log in a folder."""
+"""Servers and agents as child processes, each with a directory for its settings, data and log."""
 
 import signal
 import subprocess
@@ -28,8 +28,8 @@ class LocalProgram:
     role: ClassVar[str]
 
     def __init__(self, directory: Path, name: str, host: str = LOOPBACK, *, shared: bool = False) -> None:
-        """`host` is the address on which it listens, an IPv6 address in brackets. `shared`: the
-        folder has files of another program, too."""
+        """`host` is the listen address (IPv6 in brackets). `shared` means that another program also
+        uses the directory."""
         self.name = name
         self.directory = directory
         self.host = host
@@ -37,9 +37,9 @@ class LocalProgram:
         self.data = directory / (self.role if shared else "data")
         self.log_file = directory / (f"{self.role}.log" if shared else "log")
         self._told_as = self.role if shared else name
-        """How errors call it."""
+        """The name used in error messages."""
         self.wrapper: list[str] = []
-        """Words before its command line, such as `ip netns exec site1`."""
+        """A prefix for the command line, such as `ip netns exec site1`."""
         self._daemon: Daemon | None = None
         directory.mkdir(parents=True, exist_ok=True)
 
@@ -54,7 +54,7 @@ class LocalProgram:
 
     @property
     def daemon(self) -> Daemon:
-        """The run that was started last. Raises: ProcessError if there was none."""
+        """The most recently started daemon. Raises: ProcessError if there was none."""
         if self._daemon is None:
             raise ProcessError(f"{self._told_as} was never started")
         return self._daemon
@@ -75,19 +75,20 @@ class LocalProgram:
         return self.log_file.read_text(encoding="utf-8", errors="replace") if exists(self.log_file) else ""
 
     def start(self, *, guarded: bool = True) -> None:
-        """Start the program, or start it again with its data. Does nothing if it is running. With
-        `guarded` it ends with this process, however that ends."""
+        """Start or restart the program, keeping its data. Do nothing if it is running. With
+        `guarded`, it exits when this process does, even if this process is killed."""
         if not self.running:
             command = [*self.wrapper, *daemon_command(self.command, self.config)]
             environment = clean_environment(self.directory)
             self._daemon = Daemon.start(self._told_as, command, self.log_file, environment, guarded=guarded)
 
     def wait_ready(self, timeout: float = READY_SECONDS) -> None:
-        """Wait until the program answers requests. Raises: ProcessError, also if it ends."""
+        """Wait until the program serves requests. Raises: ProcessError on timeout or if it
+        exits."""
         self.daemon.wait_ready(timeout)
 
     def kill(self) -> None:
-        """End the program at once, as a power cut does."""
+        """Kill the program without a graceful shutdown."""
         self.daemon.kill()
 
     def stop(self, timeout: float = 60.0) -> int:
@@ -96,19 +97,20 @@ class LocalProgram:
         return self.daemon.end(timeout)
 
     def pause(self) -> None:
-        """Stop the process without ending it, as if the host were busy. Its connections stay open."""
+        """Suspend the process with SIGSTOP, as if the host had stalled. Its connections stay
+        open."""
         self.process.send_signal(signal.SIGSTOP)
 
     def resume(self) -> None:
         self.process.send_signal(signal.SIGCONT)
 
     def check_alive(self) -> None:
-        """Raises: ProcessError, with the last error in the log, if the process has ended."""
+        """Raise ProcessError, with the last logged error, if the process has exited."""
         self.daemon.check_alive()
 
 
 class LocalServer(LocalProgram):
-    """A server on this host. Its key pair is made when the folder is first used."""
+    """A server on this host. Its key pair is generated when the directory is first used."""
 
     command, role = "coordd", "server"
 
@@ -157,7 +159,7 @@ class LocalServer(LocalProgram):
 
 
 class LocalAgent(LocalProgram):
-    """An agent on this host, which stands for a node of its own."""
+    """An agent on this host, with its own node."""
 
     command, role = "coordd-agent", "agent"
 
@@ -182,7 +184,7 @@ class LocalAgent(LocalProgram):
             "address": self.host.strip("[]"),
             "data_dir": self.data,
             "local_socket": self.socket,
-            "servers": [{"address": one.client_address, "public_key": one.public_key} for one in servers],
+            "servers": [{"address": server.client_address, "public_key": server.public_key} for server in servers],
             "dns": {"address": f"{self.host}:{self.dns_port}"},
             "http": {"address": f"{self.host}:{self.http_port}"},
         }

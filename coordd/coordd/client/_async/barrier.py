@@ -57,17 +57,17 @@ class AsyncBarrier:
 
     async def _wait(self, wait: float | None) -> None:
         deadline = None if wait is None else clock() + wait
-        mine = await self._change(arrive=True)
+        own_round = await self._change(arrive=True)
         index: Index = 0
         while True:
             left = _LONGEST_READ_SECONDS if deadline is None else min(_LONGEST_READ_SECONDS, deadline - clock())
-            found = await self._client.read(KvGet(self.name), index=index, wait=max(left, 0.0) if index else 0.0)
-            pair = next(iter(request_types.expect(found.value, KvPairs).pairs), None)
-            if _round_in(self.name, pair).round != mine:
+            result = await self._client.read(KvGet(self.name), index=index, wait=max(left, 0.0) if index else 0.0)
+            pair = next(iter(request_types.expect(result.value, KvPairs).pairs), None)
+            if _round_in(self.name, pair).round != own_round:
                 return
-            if left <= 0 and await self._change(arrive=False) == mine:
+            if left <= 0 and await self._change(arrive=False) == own_round:
                 raise TimedOutError(f"barrier {self.name!r}: not all {self._parties} have arrived within {wait} s")
-            index = found.index
+            index = result.index
 
     async def _withdraw(self) -> None:
         with suppress(CoorddError):

@@ -49,16 +49,16 @@ class AsyncElection(AsyncLock):
         leader. The lock itself stays held then."""
         while hold.tokens and not hold.guard.lost:
             try:
-                async for found in results(self._client.ask, elections.place(self.name)):
-                    if not hold.tokens or found.filtered:
+                async for result in results(self._client.ask, elections.place(self.name)):
+                    if not hold.tokens or result.filtered:
                         return
-                    if elections.leader_in(found) is None:
+                    if elections.leader_in(result) is None:
                         again = elections.proclaim(hold.fences[0], hold.session, self.value)
                         await self._client.ask(replace(again, fence=None))  # if it is refused, the lock is still held
             except PASSING:
                 await sleep(PAUSE_SECONDS)
             except CoorddError:
-                return  # it leads no more, or another datacenter writes the key
+                return  # no longer the leader, or another datacenter owns the key
 
     async def proclaim(self, value: bytes | str) -> None:
         """Replace the value that observers see. Raises: LockLostError if this candidate does not
@@ -74,7 +74,7 @@ class AsyncElection(AsyncLock):
         self.value = value
 
     async def resign(self) -> None:
-        """Let the next candidate lead. Raises: as `release`."""
+        """Give up leadership to the next candidate. Raises: as `release`."""
         await self.release()
 
     async def release(self) -> None:

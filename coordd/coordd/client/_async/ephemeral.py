@@ -1,4 +1,4 @@
-"""Keys and services that exist as long as the process that created them.
+"""Ephemeral keys and services, which exist only as long as the process that created them.
 
     async with AsyncEphemeralKey(client, "workers/host 1", "10.0.0.7"):
         ...    # the key exists until the end of the block, or until 15 s after the process has died
@@ -33,8 +33,8 @@ _TRIES = 10
 
 
 class _AsyncKept(ABC):
-    """Something that exists during a `with` block. A background worker renews it after each third
-    of its TTL, and creates it again if it is gone."""
+    """A resource that exists during a `with` block. A background worker renews it every third of
+    its TTL, and recreates it if it is gone."""
 
     def __init__(self, client: AsyncRequests, ttl: float) -> None:
         if not MIN_TTL_SECONDS <= ttl <= 86_400:
@@ -50,7 +50,7 @@ class _AsyncKept(ABC):
 
     @abstractmethod
     async def _renew(self) -> None:
-        """Extend its life by the TTL. Raises: NotFoundError if it is gone."""
+        """Reset the TTL. Raises: NotFoundError if the resource is gone."""
 
     @abstractmethod
     async def _end(self) -> None: ...
@@ -99,19 +99,21 @@ class AsyncEphemeralKey(_AsyncKept):
         self._session = ""
 
     async def _begin(self) -> None:
-        """Set the key. Raises: as `kv_put`; ConflictError if there is a key of this name without a
-        session, which must not be deleted later."""
+        """Set the key. Raises: as `kv_put`; ConflictError if the key exists without a session,
+        since a permanent key must not become ephemeral."""
         key, refused = self.key, ""
         name = f"key {key[:256]} ({socket.gethostname()}, process {os.getpid()})"
         session = await self._client.create_session(ttl=self._ttl, lock_delay=0, behavior="delete", name=name)
         put = Step(change=KvPut(key, self._value, acquire=session))
         for _ in range(_TRIES):
-            there = await self._client.kv_get(key)
-            if there is not None and not there.session:
+            existing = await self._client.kv_get(key)
+            if existing is not None and not existing.session:
                 refused = "it is there already, and does not end with a process"
                 break
             # The key may still belong to a process that was killed, until its session ends. Replace it.
-            free = (if_key(key, index=0),) if there is None else (if_key(key, index=there.modify_index), delete(key))
+            free = (
+                (if_key(key, index=0),) if existing is None else (if_key(key, index=existing.modify_index), delete(key))
+            )
             done = await self._client.transact((*free, put))
             if not isinstance(done, Transacted) or not done.errors:
                 self._session = session

@@ -1,4 +1,4 @@
-"""Repeating a read over elections and lost connections."""
+"""Reads and blocking queries that retry across elections and lost connections."""
 
 from collections.abc import AsyncGenerator, Awaitable, Callable
 
@@ -17,7 +17,7 @@ _PASSING = (BusyError, NoLeaderError, NotLeaderError, TimedOutError)
 async def patiently(
     ask: Callable[[ClientRequest[ReadResult]], Awaitable[ReadResult]], wanted: ClientRequest[ReadResult]
 ) -> ReadResult:
-    """Ask until there is an answer, or an error that another attempt would not change."""
+    """Send a read, and retry until it succeeds or fails with a permanent error."""
     while True:
         try:
             return await ask(wanted)
@@ -28,13 +28,12 @@ async def patiently(
 async def results(
     ask: Callable[[ClientRequest[ReadResult]], Awaitable[ReadResult]], query: Query
 ) -> AsyncGenerator[ReadResult]:
-    """Yield a query's result, and again whenever it may have changed. The same result may come
-    twice. Raises: errors that another attempt would not change, such as DeniedError, or
-    TransportError after `close`."""
+    """Yield a query's result, and again whenever it may have changed. Duplicates are possible.
+    Raises: permanent errors, such as DeniedError, or TransportError after `close`."""
     index = 0
     while True:
         wait = _LONGEST_READ_SECONDS if index else 0.0
-        found = await patiently(ask, request_types.read(query, index=index, wait=wait))
-        if found.index != index:
-            yield found
-        index = found.index
+        result = await patiently(ask, request_types.read(query, index=index, wait=wait))
+        if result.index != index:
+            yield result
+        index = result.index

@@ -36,8 +36,8 @@ from coordd.messages.query import KvList, KvPairs
 T = TypeVar("T")
 
 PASSING = (TransportError, NoPathError, OutcomeUnknownError)
-"""An agent that is asked over HTTP restarts, or the way to another datacenter is cut. The session
-may live on."""
+"""Transient errors, which the session may survive: an agent reached over HTTP restarts, or a WAN
+link is partitioned."""
 
 
 class _Asker(Protocol):
@@ -111,9 +111,10 @@ class AsyncLock(LockState):
             self._watcher = start(partial(self._watch_place, hold), "coordd-place")
 
     async def _is_granted(self, hold: Hold, attempts: locks.Attempts) -> bool:
-        """Wait in the queue. Returns False if no server answers, and the place there may be kept."""
+        """Wait in the lock's queue. Return False if no server responds and the queue position may
+        still be held."""
         try:
-            if not hold.settings.as_consul:  # taking places only needs keys, which every agent supports
+            if not hold.settings.as_consul:  # a semaphore only needs keys, which every agent supports
                 hold.obstacle = await self._client.agent_obstacle()
             await self._client.follow(lock_steps.acquire(hold, clock))
         except CoorddError as error:
@@ -123,18 +124,18 @@ class AsyncLock(LockState):
         return True
 
     async def _watch_place(self, hold: Hold) -> None:
-        """Give the lock up if its place is taken away or can't be read, until it is released or
-        lost. The place is a key, which somebody may delete or restore. The session does not end
-        then."""
+        """Watch the semaphore slot until the lock is released or lost, and give the lock up if the
+        slot is removed or unreadable. The slot is a key, so a delete or a restore can remove it
+        while the session stays valid."""
         of, lose = hold.settings, self._client.renewer.lose
         while hold.tokens and not hold.guard.lost:
             try:
-                async for found in results(self._client.ask, KvList(f"{of.name}/")):
-                    pairs = request_types.expect(found.value, KvPairs).pairs
+                async for result in results(self._client.ask, KvList(f"{of.name}/")):
+                    pairs = request_types.expect(result.value, KvPairs).pairs
                     if not semaphores.has_place(of.name, hold.session, of.places, pairs):
                         why = (
                             "the token may no longer read its place"
-                            if found.filtered
+                            if result.filtered
                             else "its place was deleted or replaced"
                         )
                         return lose(hold, why)
@@ -148,9 +149,9 @@ class AsyncLock(LockState):
             await self._client.follow(steps)
 
     def session_for(self, client: _Asker) -> str:
-        """Return the session, for another lock that is taken beside this one. It must be of the
-        same client, which ends the session with the last lock in it. Raises: LockLostError if this
-        lock is not held, InvalidError for another client."""
+        """Return this lock's session, for use by another lock of the same client. The client
+        destroys the session when its last lock is released. Raises: LockLostError if this lock is
+        not held, InvalidError for another client."""
         self.check()
         if client is not self._client:
             raise InvalidError(
@@ -159,12 +160,12 @@ class AsyncLock(LockState):
         return self.session
 
     async def upgrade(self, wait: float | None = None) -> None:
-        """Hold a shared lock alone, once the others who share it have released it. The lock then
-        has a new token.
+        """Upgrade a shared lock to exclusive, once the other holders have released it. The lock
+        gets a new fencing token.
 
-        Raises: ConflictError if another session waits for the same, or if `wait` is 0 and others
-        share the lock; LockTakenError if they did not release it in time. After both errors the
-        lock is shared as before. LockLostError if the lock is lost.
+        Raises: ConflictError if another session is also waiting to upgrade, or if `wait` is 0 and
+        there are other holders; LockTakenError if they did not release in time. After either error
+        the lock is still shared. LockLostError if the lock is lost.
         """
         hold = self._changeable()
         try:
@@ -174,7 +175,8 @@ class AsyncLock(LockState):
             raise
 
     async def downgrade(self) -> None:
-        """Share a lock that is held alone. The token stays the same. Raises: LockLostError."""
+        """Downgrade an exclusive lock to shared, keeping its fencing token. Raises:
+        LockLostError."""
         await self._client.follow(lock_steps.downgrade(self._changeable()))
 
     async def release(self) -> None:

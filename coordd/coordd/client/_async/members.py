@@ -1,4 +1,4 @@
-"""Groups: processes that take part in the same thing, such as `AsyncShards` or `AsyncRateLimit`.
+"""Group membership for recipes such as `AsyncShards` or `AsyncRateLimit`.
 
 All members share one lock. The list of its holders is the list of members. A member that dies
 leaves the list when its session expires.
@@ -17,7 +17,7 @@ from coordd.messages.query import ListLocks, Locks
 from coordd.types import Index
 
 _OF_BEFORE = "member"
-"""The purpose that members of earlier versions state, whatever they take part in."""
+"""The lock purpose that earlier versions set for every kind of group."""
 
 
 class AsyncMembers:
@@ -42,7 +42,7 @@ class AsyncMembers:
         try:
             holders = [*await self._holders(0.0)]
             self._require_agreement(holders)
-        except BaseException:  # otherwise the others would leave a part to this process
+        except BaseException:  # otherwise the other members would leave a share of the work to this process
             await to_its_end(self.leave)
             raise
         return self._members(holders)
@@ -56,15 +56,17 @@ class AsyncMembers:
         return self._members(await self._holders(wait))
 
     def _require_agreement(self, holders: Iterable[LockHolder]) -> None:
-        for one in holders:
-            purpose = one.user.purpose
-            if purpose.endswith(f" {self._unit}") and purpose != self._purpose and one.token < self.lock.token:
+        for holder in holders:
+            purpose = holder.user.purpose
+            if purpose.endswith(f" {self._unit}") and purpose != self._purpose and holder.token < self.lock.token:
                 raise ConflictError(f"{self.lock.name!r} is used for {purpose} by others, not for {self._purpose}")
 
     async def _holders(self, wait: float) -> Iterator[LockHolder]:
-        found = await self._client.read(ListLocks(self.lock.name), index=self._index, wait=wait if self._index else 0.0)
-        self._index = found.index
-        return (holder for lock in request_types.expect(found.value, Locks).locks for holder in lock.holders)
+        result = await self._client.read(
+            ListLocks(self.lock.name), index=self._index, wait=wait if self._index else 0.0
+        )
+        self._index = result.index
+        return (holder for lock in request_types.expect(result.value, Locks).locks for holder in lock.holders)
 
     def _members(self, holders: Iterable[LockHolder]) -> tuple[str, ...]:
-        return tuple(sorted(one.session for one in holders if one.user.purpose in (self._purpose, _OF_BEFORE)))
+        return tuple(sorted(holder.session for holder in holders if holder.user.purpose in (self._purpose, _OF_BEFORE)))

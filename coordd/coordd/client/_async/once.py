@@ -26,15 +26,15 @@ async def run_once_async(
     ttl: float = 15.0,
     wait: float | None = None,
 ) -> bool:
-    """Call `work` if it was not done yet for this `turn`, such as a date. Returns False if it was.
+    """Run `work` once per run id `turn`, such as a date. Return False if that run is already done.
 
-    All hosts call this at about the same time. One host works under the lock `name`, and the others
-    wait. If the work fails or its host dies, the next host begins it again, so the work must be
-    able to start over. The newest 1,000 turns are remembered. Deleting the key NAME/.done forgets
-    them.
+    All hosts call this at about the same time. One works while holding the lock `name`, and the
+    others wait. If the work fails or its host dies, the next host starts over, so the work must be
+    safe to restart. The latest 1,000 run ids are remembered in the key NAME/.done; delete it to
+    forget them.
 
-    Raises: as `AsyncLock.acquire`; what `work` raises; LockLostError or ConflictError if the lock
-    was lost, so that another host does the work.
+    Raises: as `AsyncLock.acquire`; any exception from `work`; LockLostError or ConflictError if the
+    lock was lost, in which case another host does the work.
     """
     async with client.lock(name, ttl=ttl, wait=wait, purpose=turn) as lock:
         done = await done_turns(client, name)
@@ -53,7 +53,7 @@ async def done_turns(client: AsyncRequests, name: str) -> tuple[str, ...]:
 
 
 async def mark_done(client: AsyncRequests, lock: AsyncLock, done: tuple[str, ...], turn: str) -> None:
-    """Store that a turn is done. Raises: LockLostError or ConflictError if the lock was lost."""
+    """Record that a run is done. Raises: LockLostError or ConflictError if the lock was lost."""
     try:
         await client.kv_put(runs.turns_key(lock.name), runs.with_turn(done, turn), fence=lock.fence)
     except DeniedError:

@@ -50,9 +50,9 @@ class AsyncRateLimit:
         await self._group.leave()
 
     async def wait(self, timeout: float | None = None) -> None:  # noqa: ASYNC109
-        """Wait until one more operation is allowed. Raises: TimedOutError if that takes longer than
-        `timeout` seconds. It is raised at once, and uses nothing up. LockLostError if this process
-        is no longer a member."""
+        """Wait until the next operation is allowed. Raises: TimedOutError, immediately and without
+        consuming capacity, if the wait would exceed `timeout` seconds; LockLostError if this
+        process is no longer a member."""
         with self._mutex:
             self._group.lock.check()
             now = clock()

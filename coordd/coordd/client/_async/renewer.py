@@ -21,8 +21,8 @@ Begin: TypeAlias = Callable[[ClientRequest[Renewed]], Future[Renewed]]
 """A function that begins a request and returns its future. May raise a CoorddError."""
 
 _LONGEST_NAP_SECONDS = 1.0
-"""Longest sleep. Sleeping does not count the time in which the host is suspended, but TTLs do, so
-the clock is checked this often."""
+"""Timers stop while the host is suspended, but TTLs don't, so the clock is checked at least this
+often."""
 
 
 class AsyncRenewer:
@@ -61,7 +61,7 @@ class AsyncRenewer:
         self.resume()
 
     def resume(self) -> None:
-        """Look again at what is due. The work begins anew if its event loop was closed."""
+        """Wake the worker to check for due renewals. Restart it if its event loop was closed."""
         with self._mutex:
             if self._renewals and (self._worker is None or has_ended(self._worker)):
                 self._changed = Event()

@@ -36,19 +36,20 @@ T = TypeVar("T")
 
 
 class AsyncRequests(ABC):
-    """The base class of the clients, with a method for each request.
+    """Base class of the clients, with one method per request.
 
-    Each method raises a RequestError, whose type says whether the request may have taken effect. A
-    `timeout` is also sent to the server, which gives up after it.
+    Each method may raise a RequestError, whose type says whether the request may have taken effect.
+    `timeout` is also sent to the server as its deadline.
 
-    `consistency`: with `stale`, any server may answer, also from an older state. With `default` an
-    answer is never old as long as the servers' clocks run at about the right speed, and with
-    `consistent` not even otherwise.
+    `consistency`: with `stale`, any server may answer, possibly from an older state. `default` is
+    linearizable as long as the servers' clock drift is bounded. `consistent` is linearizable
+    regardless of clocks.
     """
 
     renewer: AsyncRenewer
     agent = ""
-    """Address of the agent that forwards the requests, or "" if the client asks the servers itself."""
+    """Address of the agent that forwards requests, or "" if the client connects to the servers
+    directly."""
     agent_is_current = False
     """Whether the agent is known to support feature level 5."""
 
@@ -65,7 +66,8 @@ class AsyncRequests(ABC):
         return None if self.agent_is_current else request_types.outdated(self.agent)
 
     async def _find_agent_current(self) -> bool:
-        """Return whether the agent supports feature level 5. Older agents don't tell their version."""
+        """Return whether the agent supports feature level 5. Older agents don't report their
+        version."""
         return "version" in (await self.info()).figures
 
     async def follow(self, steps: Steps[T]) -> T:
@@ -81,10 +83,11 @@ class AsyncRequests(ABC):
     async def kv_keys(
         self, prefix: str = "", separator: str = "", *, consistency: Consistency = "default"
     ) -> tuple[str, ...]:
-        """Return the names of all keys with this prefix. `separator` cuts them behind the first
-        separator after the prefix: with "/", `app/a/x` and `app/a/y` under `app/` become `app/a/`."""
-        found = await self.read(KvList(prefix, keys_only=True, separator=separator), consistency=consistency)
-        return request_types.expect(found.value, Keys).keys
+        """Return the names of all keys with this prefix. `separator` truncates each name after its
+        first separator past the prefix: with "/", `app/a/x` and `app/a/y` under `app/` become
+        `app/a/`."""
+        result = await self.read(KvList(prefix, keys_only=True, separator=separator), consistency=consistency)
+        return request_types.expect(result.value, Keys).keys
 
     async def kv_put(
         self,
@@ -124,25 +127,24 @@ class AsyncRequests(ABC):
     async def changes(
         self, prefix: str = "", *, since: Index | Changes | None = None, previous: bool = False
     ) -> AsyncIterator[Changes]:
-        """Yield the changes of the keys with this prefix, each once and in order. They begin after
-        the index `since`, or now if that is None. With `previous`, each event also has the key as
-        it was before.
+        """Watch a prefix: yield each change exactly once and in order, starting after the index
+        `since`, or now if it is None. With `previous`, each event includes the key's previous
+        state.
 
-        The iteration goes on until the caller ends it, even while there is no leader. To continue
-        it later, pass the last changes that were processed as `since`, or their `index`. The index
-        alone does not tell whether the cluster was founded anew meanwhile.
+        The iteration continues until the caller stops it, even while there is no leader. To resume
+        later, pass the last processed `Changes` as `since`, or its `index`. The index alone can't
+        detect that the cluster was bootstrapped again in the meantime.
 
-        Raises: CompactedError if the changes since then are no longer stored. Read the keys again,
-        and continue from the index in the error's `hint`. That is so, too, when the keys have moved
-        to a cluster of their own, or the cluster was founded anew. HistoryOffError if an operator
-        has switched the history off.
+        Raises: CompactedError if the changes have been compacted, the keys have moved to their own
+        cluster, or the cluster was bootstrapped again. Reread the keys, and resume from the index
+        in the error's `hint`. HistoryOffError if an operator has disabled key history.
         """
         if obstacle := await self.agent_obstacle():
             raise obstacle
         following = Following(prefix, await self.follow(begin(prefix, since)), previous=previous)
         while True:
-            for one in following.take(await patiently(self.ask, following.next())):
-                yield one
+            for changes in following.take(await patiently(self.ask, following.next())):
+                yield changes
 
     async def write(
         self,
@@ -173,9 +175,9 @@ class AsyncRequests(ABC):
         wait: float = 0.0,
         timeout: float | None = None,  # noqa: ASYNC109
     ) -> ReadResult:
-        """Run any query. With `index`, wait until the result has changed after that index, for up
-        to `wait` seconds. A long list is read in several requests, and `timeout` applies to each of
-        them."""
+        """Run any query. With `index`, it is a blocking query: wait up to `wait` seconds for the
+        result to change after that index. Long lists are paginated, and `timeout` applies to each
+        page."""
         pages = Pages(query)
         while not pages.complete:
             page = request_types.read(
@@ -199,9 +201,9 @@ class AsyncRequests(ABC):
         checks: tuple[str, ...] = (),
     ) -> str:
         """Create a session and return its id. A session without a node needs a TTL in seconds, and
-        must be renewed. One on a node also ends when one of these `checks` is critical. The keys of
-        an ended session are unlocked, or deleted with the behavior `delete`, and nobody can lock
-        them for `lock_delay` seconds."""
+        must be renewed. A session on a node is also invalidated when any of `checks` becomes
+        critical. On invalidation its keys are released, or deleted with the behavior `delete`, and
+        can't be locked for `lock_delay` seconds."""
         return await self.ask(
             request_types.create_session(
                 node, ttl=ttl, lock_delay=lock_delay, behavior=behavior, name=name, checks=checks
@@ -218,9 +220,9 @@ class AsyncRequests(ABC):
 
     async def instances(self, service: str, *, consistency: Consistency = "default") -> tuple[HealthEntry, ...]:
         """Return the instances of a service without a critical check, as DNS does."""
-        found = await self.read(ServiceHealth(service), consistency=consistency)
-        entries = request_types.expect(found.value, Health).entries
-        return tuple(one for one in entries if one.status != "critical")
+        result = await self.read(ServiceHealth(service), consistency=consistency)
+        entries = request_types.expect(result.value, Health).entries
+        return tuple(entry for entry in entries if entry.status != "critical")
 
     async def servers(self) -> Servers:
         return await self.ask(request_types.servers())
@@ -256,23 +258,24 @@ class AsyncRequests(ABC):
         detect_deadlock: bool = False,
         same_session_as: AsyncLock | None = None,
     ) -> AsyncLock:
-        """Return a lock, to be held in a `with` block. `AsyncLock` explains what a holder must do.
+        """Return a lock for use in a `with` block. `AsyncLock` explains what a holder must do.
 
-        - `wait`: how many seconds to wait for the lock. None: as long as it takes.
-        - `lock_delay`: for how many seconds nobody gets the lock after it was lost.
+        - `wait`: seconds to wait for the lock. None waits forever.
+        - `lock_delay`: seconds for which the lock can't be acquired after it was lost.
         - `node`: the lock is also lost when this node is deregistered.
-        - `shared`: hold the lock together with others who share it.
-        - `limit`: how many may hold the lock at the same time. All must give the same number.
-          `consul lock -n` can take some of the places.
-        - `fenced`: for a lock with `limit`, use a queue and fencing tokens. `consul lock -n` can't
-          take part then.
-        - `purpose`: a text that `coordctl lock list` shows.
-        - `same_session_as`: another lock that is already held. The new one uses its session, so that the
-          cluster knows that one process has both.
-        - `detect_deadlock`: raise ConflictError instead of waiting for a session that itself waits
-          for a lock of this one.
+        - `shared`: acquire in shared mode, as the read side of a read-write lock.
+        - `limit`: make it a semaphore with this many slots. All contenders must use the same limit.
+          `consul lock -n` can take slots too.
+        - `fenced`: with `limit`, use a queue and fencing tokens. Not compatible with `consul lock
+          -n`.
+        - `purpose`: a description that `coordctl lock list` shows.
+        - `same_session_as`: a held lock whose session to reuse, so that the cluster knows that one
+          process has both.
+        - `detect_deadlock`: raise ConflictError instead of waiting for a session that is itself
+          waiting for one of this session's locks.
 
-        Raises: LockLostError if `same_session_as` is not held, InvalidError if another client holds it.
+        Raises: LockLostError if `same_session_as` is not held, InvalidError if another client holds
+        it.
         """
         session = same_session_as.session_for(self) if same_session_as is not None else ""
         settings = LockSettings(
@@ -291,10 +294,9 @@ class AsyncRequests(ABC):
         on_lost: Callable[[], None] | None = None,
         purpose: str = "",
     ) -> AsyncLock:
-        """Return several locks, to be held in one `with` block. They are granted together: while
-        some are taken by others, this client holds none of them. `AsyncLock.tokens` has the fencing
-        token of each."""
-        several = tuple(WantedLock(one) if isinstance(one, str) else one for one in wanted)
+        """Return several locks for use in one `with` block. They are granted atomically: all or
+        none. `AsyncLock.tokens` has the fencing token of each."""
+        several = tuple(WantedLock(lock) if isinstance(lock, str) else lock for lock in wanted)
         name = ", ".join(one.name for one in several)
         settings = LockSettings(name, ttl, wait, lock_delay, node, purpose=purpose, several=several)
         return AsyncLock(self, settings, on_lost)
@@ -325,8 +327,8 @@ class AsyncRequests(ABC):
         """Yield the leader of an election, and again after each change of the leader or of what it
         proclaims. None: nobody leads."""
         last: tuple[Leader | None, ...] = ()
-        async for found in results(self.ask, elections.place(election)):
-            leader = elections.leader_in(found)
+        async for result in results(self.ask, elections.place(election)):
+            leader = elections.leader_in(result)
             if last != (leader,):
                 last = (leader,)
                 yield leader

@@ -119,12 +119,12 @@ class AsyncShards:
 
 def owners(members: tuple[str, ...], count: int) -> list[str]:
     """Return the owner of each shard. They are spread evenly, and few move when members change."""
-    room = dict.fromkeys(members, -(-count // max(1, len(members))))
+    capacity = dict.fromkeys(members, -(-count // max(1, len(members))))
     chosen = []
     for shard in range(count):
-        free = [member for member, left in room.items() if left]
+        free = [member for member, left in capacity.items() if left]
         owner = max(free, key=lambda member: hashlib.blake2b(f"{member}/{shard}".encode()).digest(), default="")
         if owner:
-            room[owner] -= 1
+            capacity[owner] -= 1
         chosen.append(owner)
     return chosen

@@ -27,8 +27,8 @@ _LONGEST_NAME = 98
 """Longest name of a queue. The key of each job contains it and is also the name of a lock, which
 has up to 128 characters."""
 _CHOICE = 16
-"""A worker first tries the oldest jobs, this many of them in random order, so that workers who look
-at the same time rarely choose the same job."""
+"""A worker first tries this many of the oldest jobs in random order, so that concurrent workers
+rarely collide."""
 
 
 class AsyncJob:
@@ -73,14 +73,13 @@ class AsyncJob:
 
 
 class AsyncWorkQueue:
-    """A queue for some thousand jobs and some hundred workers. Jobs are taken roughly in the order
-    in which they came.
+    """A queue for a few thousand jobs and a few hundred workers, in roughly FIFO order.
 
-    - `ttl`: if a worker dies, its job is given to another one after this time.
-    - `pause`: a failed job is tried again after this time. It doubles with each failure, up to five
+    - `ttl`: if a worker dies, its job is reassigned after this time.
+    - `backoff`: delay before a failed job is retried. It doubles with each failure, up to five
       minutes.
-    - `tries`: a job that has failed this often moves to the queue `failed`. None: never. With the
-      defaults this takes about eight hours.
+    - `tries`: after this many failures a job moves to the dead-letter queue `failed`. None: never.
+      With the defaults this takes about eight hours.
     """
 
     def __init__(
@@ -100,8 +99,8 @@ class AsyncWorkQueue:
 
     @property
     def failed(self) -> "AsyncWorkQueue":
-        """The queue NAME.failed, with the jobs that have failed too often. Raises: InvalidError if
-        its name would be too long. Then failed jobs stay in this queue and are tried for ever."""
+        """The dead-letter queue NAME.failed. Raises: InvalidError if its name would be too long;
+        failed jobs then stay in this queue and are retried forever."""
         return AsyncWorkQueue(self._client, f"{self.name}.failed", ttl=self._ttl, tries=None, backoff=self._pause)
 
     async def put(self, value: bytes | str) -> None:
@@ -116,14 +115,14 @@ class AsyncWorkQueue:
             left = _LONGEST_READ_SECONDS if deadline is None else deadline - clock()
             longest = max(min(left, pause, _LONGEST_READ_SECONDS), _SHORTEST_READ_SECONDS)
             query = KvList(f"{self.name}/", keys_only=True)
-            found = await self._client.read(query, index=index, wait=longest if index else 0.0)
-            free, pause = jobs.ready(self.name, set(request_types.expect(found.value, Keys).keys), time.time_ns())
+            result = await self._client.read(query, index=index, wait=longest if index else 0.0)
+            free, pause = jobs.ready(self.name, set(request_types.expect(result.value, Keys).keys), time.time_ns())
             for key in _shuffled(free):
                 if job := await self._try(key):
                     return job
             if left <= 0:
                 raise NoJobError(f"queue {self.name!r} had no job within {wait} s")
-            index = found.index
+            index = result.index
 
     async def put_back(self, job: AsyncJob) -> None:
         """Postpone a failed job, or move it to the queue `failed`. Raises: a RequestError. The job
