@@ -147,7 +147,7 @@ def _restore_keys(call: Call, found: "Backup", prefix: str, *, dry_run: bool) ->
 
 @backup.command("follow")
 @command
-def follow(call: Call, folder: Annotated[Path, typer.Argument(help="Where `backup save --keep` saves.")]) -> None:
+def follow(call: Call, folder: Annotated[Path, typer.Argument(metavar="DIR", help="Where `backup save --keep` saves.")]) -> None:
     """Write each change beside the newest backup in a folder, until you end it, for `restore --at`."""
     from coordd_cli.backups.files import require_directory
     from coordd_cli.backups.log_follower import Followers

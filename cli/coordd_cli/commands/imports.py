@@ -34,7 +34,7 @@ def consul(
     call: Call,
     places: Annotated[
         list[Path] | None,
-        typer.Argument(metavar="FOLDER...", help="What Consul's agent on this host reads: folders and files."),
+        typer.Argument(metavar="PATH...", help="What Consul's agent on this host reads: folders and files."),
     ] = None,
     out: Annotated[Path, typer.Option(metavar="DIR", help="Where the files for coordd belong.")] = DIRECTORY,
     source: Annotated[

@@ -241,7 +241,7 @@ SETTINGS: tuple[Setting, ...] = (
     Setting("raft_snapshot_threshold", "server.raft.compact_after_entries", convert=_within(10, 10_000_000)),
     Setting("raft_trailing_logs", "server.raft.trailing_entries", convert=_within(0, 10_000_000)),
     Setting("raft_protocol raft_snapshot_interval raft_logstore raft_boltdb protocol", note=_BY_ITSELF),
-    Setting("snapshot_agent", note="`coordctl backup follow FOLDER`, or the unit coordd-backup.timer"),
+    Setting("snapshot_agent", note="`coordctl backup follow DIR`, or the unit coordd-backup.timer"),
     # what has no counterpart
     Setting("watches", note="a unit of its own with `coordctl watch`"),
     Setting(

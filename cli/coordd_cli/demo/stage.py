@@ -83,7 +83,7 @@ class Stage:
         hosts = {name: self.folder / name for name in names}
         for directory in hosts.values():
             directory.mkdir()
-        self.run_all(*(("keys", "generate", "--out", str(directory / "key")) for directory in hosts.values()))
+        self.run_all(*(("keygen", "generate", "--out", str(directory / "key")) for directory in hosts.values()))
         added = [
             LocalServer(directory, name, (self._ports.pop(), self._ports.pop())) for name, directory in hosts.items()
         ]

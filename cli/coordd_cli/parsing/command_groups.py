@@ -16,6 +16,7 @@ import typer
 from typer.core import TyperArgument, TyperGroup
 from typer.models import ArgumentInfo
 
+from coordd_cli import aliases
 from coordd_cli.call import SHARED, Call, command
 from coordd_cli.parsing import suggestions
 
@@ -37,7 +38,7 @@ class Noun(TyperGroup):
         root = ctx.find_root()
         if cmd_name in _EVERYWHERE and isinstance(root.command, Noun) and root.command is not self:
             return root.command.get_command(root, cmd_name)
-        return super().get_command(ctx, cmd_name)
+        return super().get_command(ctx, aliases.COMMANDS.get(" ".join(_words(ctx)), {}).get(cmd_name, cmd_name))
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
@@ -125,13 +126,20 @@ def _leave_out_shared(command: click.Command) -> None:
     command.epilog = "Options of all commands, such as --output json: coordctl --help"
 
 
+def _spellings(option: click.Option, ctx: click.Context) -> list[str]:
+    """Return all accepted names of an option: current and former ones, with two dashes or one."""
+    former = aliases.FLAGS.get(" ".join(_words(ctx)), {})
+    names = [*option.opts, *(old for old, new in former.items() if new in option.opts)]
+    return [*names, *(name[1:] for name in names if name.startswith("--"))]
+
+
 def _allow_one_dash(option: click.Option) -> None:
-    """Accept `-recurse` for `--recurse`. Help and errors show two dashes."""
+    """Make the parser accept all spellings of an option. Help and errors show only the current name."""
     add = option.add_to_parser
 
     def add_both(parser: "click.parser._OptionParser", ctx: click.Context) -> None:
         shown = option.opts
-        option.opts = [*shown, *(name[1:] for name in shown if name.startswith("--"))]
+        option.opts = _spellings(option, ctx)
         try:
             add(parser, ctx)
         finally:
@@ -150,8 +158,8 @@ def explain_options(command: click.Command) -> None:
 
     def parse_args(ctx: click.Context, args: list[str]) -> list[str]:
         args = suggestions.with_index(args) if takes_index else args
-        args = _with_program_apart(command, args)
-        ctx.meta[_BEFORE_SEPARATOR] = len([*_places_of_words(command.params, args)])
+        args = _with_program_apart(ctx, args)
+        ctx.meta[_BEFORE_SEPARATOR] = len([*_places_of_words(ctx, args)])
         typed = list(args)
         if not isinstance(command, click.Group) and (told := suggestions.about_server(typed, _words(ctx))):
             ctx.fail(told)
@@ -183,12 +191,12 @@ def arguments_before_separator() -> int:
     return int(click.get_current_context().meta[_BEFORE_SEPARATOR])
 
 
-def _places_of_words(options: Sequence[click.Parameter], args: Sequence[str]) -> Iterator[int]:
+def _places_of_words(ctx: click.Context, args: Sequence[str]) -> Iterator[int]:
     """Yield the positions of the words before `--` that are neither options nor values of options."""
+    options = [option for option in ctx.command.params if isinstance(option, click.Option)]
     with_value = {
-        name for one in options if isinstance(one, click.Option) and not (one.is_flag or one.count) for name in one.opts
+        name for option in options if not (option.is_flag or option.count) for name in _spellings(option, ctx)
     }
-    with_value |= {name[1:] for name in with_value if name.startswith("--")}
     words = iter(enumerate(args))
     for place, word in words:
         if word == "--":
@@ -199,12 +207,12 @@ def _places_of_words(options: Sequence[click.Parameter], args: Sequence[str]) ->
             yield place
 
 
-def _with_program_apart(command: click.Command, args: list[str]) -> list[str]:
+def _with_program_apart(ctx: click.Context, args: list[str]) -> list[str]:
     """Insert `--` before the program that the command is to run, if it is missing."""
-    arguments = [one for one in command.params if isinstance(one, click.Argument)]
+    arguments = [one for one in ctx.command.params if isinstance(one, click.Argument)]
     if not arguments or not (arguments[-1].metavar or "").startswith("-- "):
         return args
-    program = [*_places_of_words(command.params, args)][len(arguments) - 1 :]
+    program = [*_places_of_words(ctx, args)][len(arguments) - 1 :]
     return [*args[: program[0]], "--", *args[program[0] :]] if program else args
 
 

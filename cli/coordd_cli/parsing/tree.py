@@ -14,6 +14,7 @@ from typing import Any
 import click
 import typer
 
+from coordd_cli import aliases
 from coordd_cli.exits import ExitCode
 from coordd_cli.parsing.command_groups import Noun, complete, explain_options
 from coordd_cli.render import Renderer
@@ -50,7 +51,7 @@ GROUPS: Mapping[str, Mapping[str, str]] = {
     },
     "Access": {
         "acl": "access.acl.app",
-        "keys": "access.key_pairs.app",
+        "keygen": "access.key_pairs.app",
         "tls": "access.tls.app",
     },
     "This host": {
@@ -100,6 +101,7 @@ class CommandTree(Noun):
         return GROUPS
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        cmd_name = aliases.COMMANDS[""].get(cmd_name, cmd_name)
         # The error for an unknown name suggests those that are loaded.
         for name in (cmd_name,) if cmd_name in COMMANDS else COMMANDS:
             if name not in self.commands:

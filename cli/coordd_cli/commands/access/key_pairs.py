@@ -1,4 +1,4 @@
-"""`coordctl keys`: make the key pairs by which servers know each other, and the secret that all
+"""`coordctl keygen`: make the key pairs by which servers know each other, and the secret that all
 servers of a cluster share."""
 
 from pathlib import Path

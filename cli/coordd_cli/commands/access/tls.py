@@ -1,5 +1,5 @@
 """`coordctl tls`: make certificates for the HTTPS of agents. Servers and agents know each other by
-other keys (`coordctl keys`)."""
+other keys (`coordctl keygen`)."""
 
 from pathlib import Path
 from typing import Annotated

@@ -40,7 +40,7 @@ def follow(
     """Copy keys from another datacenter, and go on after that has stopped.
 
     They can be read here, but no longer written. Keys that only this side has are kept aside: `kv
-    aside` shows them.
+    conflicts` shows them.
     """
     _done(call, FollowKeys(prefix, source, delete_missing))
     if not all(one.returns for one in call.link.read(ListCopies(prefix), Copies).copies):
@@ -48,7 +48,7 @@ def follow(
             f"{source} may not read {prefix} here, so it could not follow after `coordctl kv promote {prefix}`. Let it do so"
             f" in its policy: `coordctl acl policy list` shows datacenter-…"
         )
-    call.render.done(f"{prefix} follows {source}: `coordctl kv copies` shows how far", prefix=prefix, source=source)
+    call.render.done(f"{prefix} follows {source}: `coordctl kv mirrors` shows how far", prefix=prefix, source=source)
 
 
 @app.command("promote")
@@ -78,7 +78,7 @@ def unfollow(call: Call, prefix: Copied) -> None:
     call.render.done(f"{prefix} belongs to this datacenter alone", prefix=prefix)
 
 
-@app.command("copies")
+@app.command("mirrors")
 @command
 def copies(call: Call) -> None:
     """List the prefixes that are copied from another datacenter, or that one follows after a promotion."""
@@ -127,7 +127,7 @@ def _shown(at: int) -> str:
     return "never" if age is None else f"{age:.0f} s"
 
 
-@app.command("aside")
+@app.command("conflicts")
 @command
 def aside(
     call: Call,

@@ -83,11 +83,11 @@ def run(
     wait: Annotated[
         int | None, duration("How long to queue; 0: not at all, exit code 1 if it is held; for ever if left out.")
     ] = None,
-    places: Annotated[
+    limit: Annotated[
         int, typer.Option(min=1, help="How many may run at once, the same for all who use this name; 1 if left out.")
     ] = 1,
     fenced: Annotated[
-        bool, typer.Option("--fenced", help="With --places: in order, with a token for each; not for `consul lock -n`.")
+        bool, typer.Option("--fenced", help="With --limit: in order, with a token for each; not for `consul lock -n`.")
     ] = False,
     shared: Annotated[bool, typer.Option("--shared", help="Together with others who share it.")] = False,
     also: Annotated[
@@ -96,7 +96,9 @@ def run(
     purpose: Annotated[str, typer.Option(help="What for: shown to who waits and by `coordctl lock list`.")] = "",
     once: Annotated[
         str,
-        typer.Option(metavar="TURN", help="Only if it has not succeeded for this TURN on any host, such as a date."),
+        typer.Option(
+            metavar="RUN_ID", help="Only if it has not succeeded for this RUN_ID on any host, such as a date."
+        ),
     ] = "",
     pass_exit: PASS_EXIT = False,
 ) -> None:
@@ -111,9 +113,9 @@ def run(
     """
     if not arguments:
         raise UsageError(f"what is to run while {name!r} is held? coordctl lock {name} -- COMMAND")
-    if also and (places > 1 or fenced):
-        raise UsageError("--also takes locks that are held alone or shared, without --places")
-    if once and (also or shared or places > 1):
+    if also and (limit > 1 or fenced):
+        raise UsageError("--also takes locks that are held alone or shared, without --limit")
+    if once and (also or shared or limit > 1):
         raise UsageError("--once goes with one lock that is held alone")
     from coordd_cli.locks.locked_run import run_locked
 
@@ -124,7 +126,7 @@ def run(
         held = call.link.client.locks(wanted, ttl=seconds[0], wait=seconds[1], purpose=purpose)
     else:
         held = call.link.client.lock(
-            name, ttl=seconds[0], wait=seconds[1], limit=places, shared=shared, purpose=purpose, fenced=fenced
+            name, ttl=seconds[0], wait=seconds[1], limit=limit, shared=shared, purpose=purpose, fenced=fenced
         )
     status = run_locked(call, held, arguments, seconds[0], {"COORD_LOCK_NAME": name}, once)
     if status:

@@ -161,7 +161,7 @@ def _same_addresses(alive: Iterable[NodeInfo]) -> Iterator[str]:
 def info(
     call: Call,
     figure: Annotated[
-        str, typer.Argument(help="Print this one alone, for scripts: True or False for yes and no.")
+        str, typer.Argument(metavar="[FIELD]", help="Print this one alone, for scripts: True or False for yes and no.")
     ] = "",
 ) -> None:
     """Show what the agent, or with --server a server, knows of itself."""

@@ -1,0 +1,46 @@
+"""Former names of commands and flags keep working, and are hidden from `--help`."""
+
+import click
+import pytest
+
+from coordd_cli import aliases
+
+pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning:click", "ignore:'click:DeprecationWarning")
+
+
+def parse(line: str) -> click.Context:
+    """Parse a command line without running it, and return the context of its last command."""
+    import typer  # here, where its deprecation warnings are filtered
+
+    from coordd_cli.main import app
+
+    root = typer.main.get_command(app)
+    context, args = click.Context(root, info_name="coordctl"), line.split()
+    while args and isinstance(context.command, click.Group):
+        name, command, args = context.command.resolve_command(context, args)
+        assert command is not None
+        if not isinstance(command, click.Group):
+            return command.make_context(name, args, parent=context)
+        context = click.Context(command, info_name=name, parent=context)
+    return context
+
+
+@pytest.mark.parametrize(
+    ("path", "former", "current"), [(path, *pair) for path, names in aliases.COMMANDS.items() for pair in names.items()]
+)
+def test_former_command_is_a_hidden_alias(path: str, former: str, current: str) -> None:
+    context = parse(path)
+    group = context.command
+    assert isinstance(group, click.Group)
+    assert group.get_command(context, former) is group.get_command(context, current) is not None
+    assert current in group.list_commands(context)
+    assert former not in group.list_commands(context)
+
+
+@pytest.mark.parametrize("flag", ["--limit 2", "--places 2", "--places=2", "-places 2"])
+@pytest.mark.parametrize("line", ["lock a {} -- echo --places 3", "lock {} a echo --places 3"])
+def test_places_is_a_hidden_alias_of_limit(line: str, flag: str) -> None:
+    context = parse(line.format(flag))
+    assert (context.params["name"], context.params["limit"]) == ("a", 2)
+    assert list(context.params["arguments"]) == ["echo", "--places", "3"]
+    assert "--places" not in context.get_help()
