@@ -24,7 +24,7 @@ services:
   secret:
     <<: *coordd
     restart: "no"
-    entrypoint: [sh, -c, '[ -s /secret/cluster ] || exec coordctl keys cluster --out /secret/cluster']
+    entrypoint: [sh, -c, '[ -s /secret/cluster ] || exec coordctl keygen cluster --out /secret/cluster']
     volumes: ['secret:/secret']
   s1: {<<: *server, hostname: s1, volumes: ['s1:/data', 'secret:/secret:ro']}
   s2: {<<: *server, hostname: s2, volumes: ['s2:/data', 'secret:/secret:ro']}

@@ -32,7 +32,7 @@ def installed(programs: Path, tmp_path_factory: pytest.TempPathFactory) -> Itera
                 lines = lines.replace(placeholder, value)
             for name in names:
                 printed = found[name].shell(lines)
-                if "keys cluster" in lines:
+                if "keygen cluster" in lines:
                     replaced["SECRET OF THE CLUSTER"] = secret_in(printed)
                     replaced["PUBLIC KEY OF THE SECRET"] = re.findall(r"cluster_key\s+(\S+)", printed)[0]
                 if "acl join-token" in lines:

@@ -636,7 +636,7 @@ def test_help_loads_neither_zeromq_nor_rich(environment: Environment) -> None:
 def test_a_command_loads_no_other_one(environment: Environment) -> None:
     loaded = loaded_by("kv", "--help", environment=environment)
     commands = {name.removeprefix("coordd_cli.commands.") for name in loaded if name.startswith("coordd_cli.commands.")}
-    assert commands == {"keys", "keys.kv", "keys.copies"}
+    assert commands == {"keys", "keys.kv", "keys.mirror"}
 
 
 def test_closed_pipe_gives_no_traceback(server: SmallCluster, environment: Environment) -> None:

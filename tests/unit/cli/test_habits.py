@@ -30,8 +30,8 @@ NAMED = """
 catalog services: services | catalog nodes: nodes | kv get -recurse a: kv list PREFIX | kv get -keys a: kv list PREFIX --keys
 kv get -detailed a: -o json | kv ls: kv list | kv rm a: kv delete | kv del a: kv delete | kv set a b: kv put | kv put a -5: -- -5
 members -format=json: -o json | members -http-addr=x: CONSUL_HTTP_ADDR | members -token=x: COORD_TOKEN
-force-leave n: nodes deregister | join h: add-peer | keygen: keys generate | intention list: no service mesh
-connect ca: no service mesh | config list: no service mesh | keyring -list: keys generate | acl role list: /v1/acl/role
+force-leave n: nodes deregister | join h: add-peer | intention list: no service mesh
+connect ca: no service mesh | config list: no service mesh | keyring -list: keygen generate | acl role list: /v1/acl/role
 acl policy read: acl policy list | acl token read: acl token list | operator autopilot get-config: Use: coordctl operator autopilot
 operator autopilot set-config -cleanup-dead-servers=false: /v1/operator/autopilot/configuration
 snapshot agent: backup follow | rtt a b: resolve | agent -dev: dev | exec ls: watch | operator usage: sql | get a: kv get KEY
@@ -44,7 +44,7 @@ watch -type=key -key=a cat: watch kv NAME | operator raft list: list-peers | ope
 kv edit a: kv put | health service web: services list NAME | unlock a: lock release | lease grant 60: lock NAME
 session create: /v1/session/create | session info x: session list | logs: monitor | dig web: resolve | restart: systemctl
 services rm x: services deregister | nodes rm x: nodes deregister | session ls: session list | status: members
-lock -child-exit-code a: --pass-exit | lock -n=3 a: --places | lock -try=5s a: --wait | lock -shell=false a: sh -c
+lock -child-exit-code a: --pass-exit | lock -n=3 a: --limit | lock -try=5s a: --wait | lock -shell=false a: sh -c
 kv delete --prefix a: --recurse | watch --prefix a: 'PREFIX*' | watch -key=a cat: watch kv NAME | watch -service=web: watch service
 services -n default: no namespaces | services -A: no namespaces | services --watch: coordctl watch | services -w: coordctl watch
 get svc: services | get pods: services list NAME | get all: services | get no: nodes | get cm x: kv get | get events: timeline
