@@ -28,7 +28,7 @@ app = typer.Typer(
     rich_markup_mode=None,
     help="""Service discovery, health, keys and locks.
 
-    All commands have the options below, before or behind the command's name. Settings are taken from the first place that
+    All commands have the options below, before or after the command's name. Settings are taken from the first place that
     names them: an option, the environment (COORD_AGENT, COORD_SERVERS, COORD_TOKEN, COORD_TOKEN_FILE, COORD_OUTPUT,
     COORD_TIMEOUT_S, COORD_CONSISTENCY, COORD_DATACENTER, COORD_DNS_ADDRESS, COORD_DATA_DIR), ~/.config/coordd/coordctl.toml,
     /etc/coordd/coordctl.toml.
@@ -57,7 +57,8 @@ def options(
     consistency: CONSISTENCY = None,
     datacenter: DATACENTER = None,
     version: Annotated[
-        bool, typer.Option("--version", "-v", callback=_print_version, is_eager=True, help="Print the version and end.")
+        bool,
+        typer.Option("--version", "-v", callback=_print_version, is_eager=True, help="Print the version and exit."),
     ] = False,
 ) -> None:
     given = {

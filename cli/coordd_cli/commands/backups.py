@@ -20,22 +20,22 @@ if TYPE_CHECKING:
     from coordd.backups.point_in_time import Moment
     from coordd_cli.backups.groups import Backup
 
-backup = noun("Save the cluster's state as a file, and bring it back.")
-snapshot = noun("The same as `backup`, by Consul's names.")
+backup = noun("Back up and restore the cluster's state.")
+snapshot = noun("The same as `backup`, under Consul's names.")
 
 
-File = Annotated[Path, typer.Argument(help="The file.")]
+File = Annotated[Path, typer.Argument(help="The backup file.")]
 At = Annotated[
     str,
     typer.Option(
         "--at",
         metavar="TIME|INDEX",
-        help="FILE is a folder that `backup follow` writes to: the state of then, such as 14:05.",
+        help="Use the state at this point, such as 14:05. FILE is a directory written by `backup follow`.",
     ),
 ]
 Of = Annotated[
     str,
-    typer.Option("--cluster", metavar="NAME|ID", help="With --at, if several clusters back up to FILE: whose state."),
+    typer.Option("--cluster", metavar="NAME|ID", help="With --at: the cluster to use, if several back up to FILE."),
 ]
 _PAUSE_SECONDS = 1.0
 
@@ -46,12 +46,14 @@ _PAUSE_SECONDS = 1.0
 def save(
     call: Call,
     file: File,
-    stale: Annotated[bool, typer.Option("--stale", help="Any server may give it, also while nobody leads.")] = False,
+    stale: Annotated[bool, typer.Option("--stale", help="Let any server answer, even if there is no leader.")] = False,
     keep: Annotated[
-        int, typer.Option("--keep", min=0, help="FILE is a folder: save there, and keep the newest N.", metavar="N")
+        int,
+        typer.Option("--keep", min=0, help="Save into the directory FILE, and keep the newest N backups.", metavar="N"),
     ] = 0,
 ) -> None:
-    """Save the state as it is now. The file is read again before it gets its name; it holds secrets, so it is yours alone."""
+    """Save a snapshot of the current state. The file is verified before it gets its final name. It contains
+    secrets, so only you can read it."""
     from coordd_cli.backups.files import save_as, save_in
     from coordd_cli.files import is_output
 
@@ -67,7 +69,7 @@ def save(
 @snapshot.command("inspect")
 @command
 def check(call: Call, file: File) -> None:
-    """Read a whole file, check it, and say what it holds. Exit code 1 if it lacks the keys of a group."""
+    """Verify a backup and summarize its contents. Exit code 1 if it lacks the keys of a Raft group."""
     from coordd_cli.backups.files import opened
 
     with opened(file) as found:
@@ -94,15 +96,15 @@ def restore(
     cluster: Of = "",
     prefix: Annotated[
         str | None,
-        typer.Option(help="Give back only keys that begin with this, if they were deleted or changed since then."),
+        typer.Option(help="Restore only keys with this prefix that were deleted or changed since the backup."),
     ] = None,
     dry_run: Annotated[
         bool, typer.Option("--dry-run", help="With --prefix: show the difference, and change nothing.")
     ] = False,
 ) -> None:
-    """Put the state of a file into the place of the present one, on all servers at once. Every lock is lost.
+    """Replace the cluster's state with a backup, on all servers at once. All locks are lost.
 
-    With --prefix only keys are written, no lock is lost, and keys that are new since then stay.
+    With --prefix, only keys are written: locks are kept, and so are keys created after the backup.
     """
     from coordd_cli.backups import groups as backup_groups
     from coordd_cli.backups.files import opened, opened_at
@@ -147,8 +149,11 @@ def _restore_keys(call: Call, found: "Backup", prefix: str, *, dry_run: bool) ->
 
 @backup.command("follow")
 @command
-def follow(call: Call, folder: Annotated[Path, typer.Argument(metavar="DIR", help="Where `backup save --keep` saves.")]) -> None:
-    """Write each change beside the newest backup in a folder, until you end it, for `restore --at`."""
+def follow(
+    call: Call,
+    folder: Annotated[Path, typer.Argument(metavar="DIR", help="The directory that `backup save --keep` writes to.")],
+) -> None:
+    """Continuously archive changes next to the newest backup in a directory, for `restore --at`."""
     from coordd_cli.backups.files import require_directory
     from coordd_cli.backups.log_follower import Followers
 
@@ -171,7 +176,7 @@ def show(
     at: At = "",
     cluster: Of = "",
 ) -> None:
-    """Print the value that a key has in a file, byte for byte. Exit code 3 if there is none."""
+    """Print a key's value from a backup, byte for byte. Exit code 3 if the key does not exist."""
     from coordd_cli.backups.files import opened, opened_at
     from coordd_cli.backups.groups import homes
 

@@ -13,9 +13,10 @@ SHELLS = ("bash", "zsh", "fish")
 
 @command
 def completion(
-    call: Call, shell: Annotated[str, typer.Argument(metavar="|".join(SHELLS), help="The shell that it is for.")]
+    call: Call,
+    shell: Annotated[str, typer.Argument(metavar="|".join(SHELLS), help="The shell to print the script for.")],
 ) -> None:
-    """Print what completes coordctl in a shell. For bash: eval "$(coordctl completion bash)" in ~/.bashrc."""
+    """Print a shell completion script. For bash, add eval "$(coordctl completion bash)" to ~/.bashrc."""
     from click.shell_completion import get_completion_class
 
     found = get_completion_class(shell) if shell in SHELLS else None

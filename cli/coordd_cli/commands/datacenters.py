@@ -54,7 +54,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-app = noun("Join other clusters, and see how they are reached.")
+app = noun("Join remote datacenters, and show the state of their WAN links.")
 
 _PATIENCE_SECONDS = 30.0
 """How long `join` waits for the line to the other side."""
@@ -63,18 +63,22 @@ _LARGEST_FILE = 64 * 1024
 
 ServiceNames: TypeAlias = Annotated[
     list[str] | None,
-    typer.Option("--service", metavar="NAME", help="A service that the other side may read. May be repeated."),
+    typer.Option("--service", metavar="NAME", help="A service that the remote datacenter may read. May be repeated."),
 ]
 Prefixes: TypeAlias = Annotated[
     list[str] | None,
-    typer.Option("--prefix", metavar="KEYPREFIX", help="Keys that the other side may read. May be repeated."),
+    typer.Option(
+        "--prefix", metavar="KEYPREFIX", help="A key prefix that the remote datacenter may read. May be repeated."
+    ),
 ]
 
 
 WrittenPrefixes: TypeAlias = Annotated[
     list[str] | None,
     typer.Option(
-        "--write-prefix", metavar="KEYPREFIX", help="Keys that the other side may take charge of, too. May be repeated."
+        "--write-prefix",
+        metavar="KEYPREFIX",
+        help="A key prefix that the remote datacenter may also take over. May be repeated.",
     ),
 ]
 
@@ -99,7 +103,7 @@ class Invitation(msgspec.Struct, frozen=True):
 @app.command("list")
 @command
 def list_datacenters(call: Call) -> None:
-    """List the joined datacenters, the nearest one first, as the server sees them that answers."""
+    """List the joined datacenters, nearest first, as seen by the server that answers."""
     found = call.link.request(DatacentersRequest(), Datacenters)
     rows = [
         {
@@ -124,15 +128,15 @@ def invite(
     service: ServiceNames = None,
     prefix: Prefixes = None,
     write_prefix: WrittenPrefixes = None,
-    hours: Annotated[float, typer.Option(min=0.01, max=8_760, help="How long the file is good.")] = 24.0,
+    hours: Annotated[float, typer.Option(min=0.01, max=8_760, help="How long the invitation is valid.")] = 24.0,
     out: Annotated[
         Path | None, typer.Option("--out", help="Write it to this new file, mode 0600, instead of showing it.")
     ] = None,
 ) -> None:
-    """Print a file with which one other cluster can join this one. It has a secret: nobody else may read it.
+    """Print an invitation that lets one other cluster join this one. It contains a secret, so keep it private.
 
-    With access control on, the other cluster's servers may read the named services and keys, and nothing else. Whoever asks
-    from there with a token of this cluster may do what that token may do.
+    With ACLs enabled, the remote servers may read only the given services and keys. A remote client that sends a
+    token of this cluster has that token's permissions.
     """
     if out is not None and exists(out):
         raise ConfigError(f"{out} exists already: name a new file")
@@ -157,14 +161,14 @@ def invite(
 @command
 def join(
     call: Call,
-    file: Annotated[Path, typer.Argument(help="What `coordctl datacenter invite` has printed on the other side.")],
+    file: Annotated[Path, typer.Argument(help="The output of `coordctl datacenter invite` in the remote datacenter.")],
     service: ServiceNames = None,
     prefix: Prefixes = None,
     write_prefix: WrittenPrefixes = None,
 ) -> None:
-    """Join the cluster that has made this file, both ways. It can be repeated if something was in the way.
+    """Join the cluster that created an invitation, in both directions. It is safe to retry after a failure.
 
-    Repeated later, it changes what the other cluster's servers may read here.
+    Run it again later to change what the remote servers may read here.
     """
     invitation = _read(file)
     own, name = _own(call), invitation.datacenter
@@ -208,10 +212,10 @@ def _join_anew(call: Call, invitation: Invitation, joining: JoinDatacenter, own:
 
 @app.command("leave")
 @command
-def leave(call: Call, name: Annotated[str, typer.Argument(help="The datacenter's name here.")]) -> None:
-    """Ask this datacenter nothing any more, and end the token of its servers. The other side need not be there.
+def leave(call: Call, name: Annotated[str, typer.Argument(help="The local name of the remote datacenter.")]) -> None:
+    """Stop sending requests to a datacenter, and revoke its servers' token. It need not be reachable.
 
-    Nothing else is deleted. The other side asks on, in vain, until it leaves, too.
+    Nothing else is deleted. The remote datacenter keeps sending requests, which fail, until it also leaves.
     """
     if not call.link.write(LeaveDatacenter(name), Done).ok:
         raise NotFoundError(f"no datacenter {name} is joined: see `coordctl datacenter list`")

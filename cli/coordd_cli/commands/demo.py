@@ -10,11 +10,11 @@ from coordd_cli.call import Call, command
 @command
 def demo(
     call: Call,
-    keep: Annotated[bool, typer.Option("--keep", help="Leave the cluster running and say where it is.")] = False,
-    json: Annotated[bool, typer.Option("--json", help="Report as JSON, for machines.")] = False,
+    keep: Annotated[bool, typer.Option("--keep", help="Leave the cluster running and print its addresses.")] = False,
+    json: Annotated[bool, typer.Option("--json", help="Print the report as JSON.")] = False,
     break_: Annotated[list[str] | None, typer.Option("--break", hidden=True, metavar="STEP")] = None,
 ) -> None:
-    """Show a whole cluster on this host: three servers, two agents, what they do, and what they survive."""
+    """Run a demo cluster of three servers and two agents on this host, and show its features and fault tolerance."""
     from coordd_cli.demo.report import Report
     from coordd_cli.demo.steps import STEPS, play
 

@@ -12,38 +12,38 @@ from coordd_cli.call import Call, command
 def dev(
     call: Call,
     http_port: Annotated[
-        int, typer.Option(min=0, max=65535, help="Where Consul's HTTP API is; 8500, or a free port if it is taken.")
+        int, typer.Option(min=0, max=65535, help="Port of Consul's HTTP API; 8500, or a free port if it is taken.")
     ] = 0,
-    dns_port: Annotated[
-        int, typer.Option(min=0, max=65535, help="Where DNS is answered; 8600, or a free port if it is taken.")
-    ] = 0,
+    dns_port: Annotated[int, typer.Option(min=0, max=65535, help="DNS port; 8600, or a free port if it is taken.")] = 0,
     etcd_port: Annotated[
         int | None,
         typer.Option(
             min=0,
             max=65535,
-            help="Where etcd's API is, if coordd[etcd] is installed; 2379, or a free port if it is taken; 0: off.",
+            help="Port of etcd's API, if coordd[etcd] is installed; 2379, or a free port if it is taken; 0: off.",
         ),
     ] = None,
     raft_port: Annotated[
-        int, typer.Option(min=0, max=65535, help="Where the server hears others; 8310, or a free port if it is taken.")
+        int, typer.Option(min=0, max=65535, help="The server's Raft port; 8310, or a free port if it is taken.")
     ] = 0,
     client_port: Annotated[
-        int, typer.Option(min=0, max=65535, help="Where it answers clients; 8311, or a free port if it is taken.")
+        int, typer.Option(min=0, max=65535, help="The server's client port; 8311, or a free port if it is taken.")
     ] = 0,
     data_dir: Annotated[
-        Path | None, typer.Option(help="Keep keys and data in this folder, for the next time; else they go at the end.")
+        Path | None, typer.Option(help="Keep keys and data in this directory. By default they are deleted on exit.")
     ] = None,
     datacenter: Annotated[str, typer.Option(help="Name of the datacenter.")] = "dc1",
-    domain: Annotated[str, typer.Option(help="Names of services end in this.")] = "coord",
-    acl: Annotated[bool, typer.Option("--acl", help="Deny what no token allows. Begin with `acl bootstrap`.")] = False,
+    domain: Annotated[str, typer.Option(help="DNS domain of service names.")] = "coord",
+    acl: Annotated[
+        bool, typer.Option("--acl", help="Enable ACLs and deny by default. Start with `acl bootstrap`.")
+    ] = False,
     initial_management: Annotated[
         str, typer.Option(metavar="TOKEN", help="With --acl: the secret of the first management token.")
     ] = "",
     scripts: Annotated[
-        bool, typer.Option("--scripts", help="Let all checks run programs, also those registered over HTTP.")
+        bool, typer.Option("--scripts", help="Allow script checks, including those registered over HTTP.")
     ] = False,
-    verbose: Annotated[bool, typer.Option("--verbose", help="Show what the two log.")] = False,
+    verbose: Annotated[bool, typer.Option("--verbose", help="Show the logs of the server and the agent.")] = False,
 ) -> None:
     """Run one server and one agent until Ctrl-C. Everything is allowed, unless --acl is given."""
     from coordd_cli.dev.cluster import DevOptions, run

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from coordd_cli.consul.risks import AgentTokens
     from coordd_cli.consul.source_state import OldState
 
-app = noun("Take over settings, services, keys and tokens from Consul.")
+app = noun("Import settings, services, keys and tokens from Consul.")
 
 DIRECTORY = Path("/etc/coordd")
 KEY_FILE = "server.key"
@@ -34,15 +34,15 @@ def consul(
     call: Call,
     places: Annotated[
         list[Path] | None,
-        typer.Argument(metavar="PATH...", help="What Consul's agent on this host reads: folders and files."),
+        typer.Argument(metavar="PATH...", help="The configuration files and directories of this host's Consul agent."),
     ] = None,
-    out: Annotated[Path, typer.Option(metavar="DIR", help="Where the files for coordd belong.")] = DIRECTORY,
+    out: Annotated[Path, typer.Option(metavar="DIR", help="Directory to write coordd's files to.")] = DIRECTORY,
     source: Annotated[
         str,
         typer.Option(
             "--from",
             metavar="URL|FILE",
-            help="Take the state over too: from Consul's HTTP API, or a file of `consul snapshot save`.",
+            help="Also import the state, from Consul's HTTP API or a file from `consul snapshot save`.",
         ),
     ] = "",
     source_token: Annotated[
@@ -50,23 +50,24 @@ def consul(
         typer.Option(
             "--from-token-file",
             metavar="FILE",
-            help="File with Consul's token of management; CONSUL_HTTP_TOKEN if left out.",
+            help="File with a Consul management token; CONSUL_HTTP_TOKEN by default.",
         ),
     ] = None,
     address: Annotated[
-        str, typer.Option(metavar="IP", help="This host's address, where Consul's settings don't tell it.")
+        str, typer.Option(metavar="IP", help="This host's address, if Consul's configuration does not specify it.")
     ] = "",
-    encoding: Annotated[str, typer.Option(help="Of files that are not UTF-8, such as cp1252.")] = "",
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Change nothing, and say what would happen.")] = False,
+    encoding: Annotated[str, typer.Option(help="Encoding of files that are not UTF-8, such as cp1252.")] = "",
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Show what would happen, and change nothing.")] = False,
 ) -> None:
-    """Take over Consul's settings and definitions, and with --from what its servers keep: coordctl import consul /etc/consul.d.
+    """Import Consul's configuration and service definitions, and with --from its state: coordctl import consul
+    /etc/consul.d.
 
-    It writes the files of server and agent, and says what becomes of each setting. Where Consul runs as a server, the new
-    one founds a cluster; with --server ADDRESS@KEY it joins the one of that server, and the agent asks it. Files that are
-    there already stay as they are.
+    The command writes the server and agent configuration, and reports how each setting was converted. If Consul
+    runs as a server here, the new server bootstraps a cluster; with --server ADDRESS@KEY it joins that server's
+    cluster, and the agent connects to that server. Existing files are not changed.
 
-    --from takes keys, policies, roles, tokens with their secrets, prepared queries and external nodes into the running
-    cluster. What is there already under the same name or id is written over.
+    --from imports keys, policies, roles, tokens with their secrets, prepared queries and external nodes into the
+    running cluster. Entries with the same name or id are overwritten.
     """
     if not places and not source:
         raise UsageError("name the folder that Consul's agent reads, such as /etc/consul.d, or --from")

@@ -36,26 +36,25 @@ if TYPE_CHECKING:
 def template(
     call: Call,
     files: Annotated[
-        str, typer.Argument(metavar="IN:OUT", help="A template, and the file that it makes; -: print it.")
+        str, typer.Argument(metavar="IN:OUT", help="A template and its output file; - as OUT prints the result.")
     ],
     arguments: Annotated[
         list[str] | None,
-        typer.Argument(metavar="-- COMMAND [ARGUMENT]...", help="What to run when a file has changed."),
+        typer.Argument(metavar="-- COMMAND [ARGUMENT]...", help="The command to run when a file has changed."),
     ] = None,
     more: Annotated[
-        list[str] | None, typer.Option("--also", metavar="IN:OUT", help="One more. May be repeated.")
+        list[str] | None, typer.Option("--also", metavar="IN:OUT", help="An additional template. May be repeated.")
     ] = None,
-    consul: Annotated[
-        bool, typer.Option("--consul", help="The templates are those of consul-template, in Go's language.")
-    ] = False,
-    once: Annotated[bool, typer.Option("--once", help="Make the files, run the command, and end.")] = False,
+    consul: Annotated[bool, typer.Option("--consul", help="Use consul-template's syntax (Go templates).")] = False,
+    once: Annotated[bool, typer.Option("--once", help="Render the files, run the command, and exit.")] = False,
     settle: Annotated[int, duration("Gather changes for so long first.")] = 0,
 ) -> None:
-    """Make files from services and keys, and again whenever those change: coordctl template web.j2:web.conf -- COMMAND.
+    """Render files from services and keys, and again whenever they change: coordctl template web.j2:web.conf --
+    COMMAND.
 
-    Templates are written in Jinja2, or with --consul as for consul-template. A file that would not change is left alone, and the
-    command then not run; one that fails is run again. If a template can't be rendered with what there is, its file stays as it is.
-    SIGHUP has the templates read again.
+    Templates use Jinja2, or consul-template's syntax with --consul. If no file changes, nothing is written and the
+    command does not run. A command that fails is retried. If a template can't be rendered from the current data,
+    its file is left unchanged. SIGHUP reloads the templates.
     """
     exit_on_sigterm()
     reload = reload_on_sighup()

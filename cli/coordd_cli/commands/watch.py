@@ -41,31 +41,33 @@ def watch(
     name: Annotated[
         str,
         typer.Argument(
-            help="A key (with * at its end: a prefix), service, node or lock; of checks a service.",
+            help="A key (a prefix if it ends in *), service, node or lock; for checks, a service.",
             autocompletion=completion.watched,
         ),
     ] = "",
     arguments: Annotated[
-        list[str] | None, typer.Argument(metavar="-- COMMAND [ARGUMENT]...", help="What to run for each change.")
+        list[str] | None, typer.Argument(metavar="-- COMMAND [ARGUMENT]...", help="The command to run for each change.")
     ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print each change as a line of JSON.")] = False,
     state: Annotated[
-        Path | None, typer.Option(help="File that keeps what was acted upon, so that a restart goes on from there.")
+        Path | None, typer.Option(help="File that records progress, so that a restart resumes from there.")
     ] = None,
     changes: Annotated[
-        bool, typer.Option("--changes", help="Of keys: each change once and in order, from the cluster's history.")
+        bool, typer.Option("--changes", help="For keys: deliver each change once and in order, from the key history.")
     ] = False,
     since: Annotated[
         int | None, typer.Option(help="With --changes: begin after this index, unless --state has a later one.", min=0)
     ] = None,
 ) -> None:
-    """Run a command whenever something has changed, or print the changes: coordctl watch service web -- COMMAND.
+    """Run a command whenever something changes, or print the changes: coordctl watch service web -- COMMAND.
 
-    The first time everything counts as added. The command reads a JSON document from its standard input: `index`, `changes` (each
-    with `change`, `id` and `item`) and `items`, all that there is now. Several quick changes may come as one.
+    On the first run, every item counts as added. The command reads a JSON document from standard input: `index`,
+    `changes` (each with `change`, `id` and `item`) and `items`, the full current state. Changes in quick succession
+    may be coalesced.
 
-    With --changes none is left out and none comes twice. It begins with the next change, and `items` is empty. Changes older than
-    what the history keeps (`coordctl operator history`) are an error that says from where to begin.
+    With --changes, no change is skipped or repeated. The watch starts with the next change, and `items` is empty.
+    If the requested changes have been compacted (see `coordctl operator history`), the error names the index to
+    start from.
     """
     from coordd_cli.watching.changes import QUERIES
 

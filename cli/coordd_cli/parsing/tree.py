@@ -20,7 +20,7 @@ from coordd_cli.parsing.command_groups import Noun, complete, explain_options
 from coordd_cli.render import Renderer
 
 GROUPS: Mapping[str, Mapping[str, str]] = {
-    "Begin": {
+    "Getting started": {
         "dev": "dev.dev",
         "demo": "demo.demo",
     },

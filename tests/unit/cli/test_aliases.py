@@ -38,9 +38,9 @@ def test_former_command_is_a_hidden_alias(path: str, former: str, current: str) 
 
 
 @pytest.mark.parametrize("flag", ["--limit 2", "--places 2", "--places=2", "-places 2"])
-@pytest.mark.parametrize("line", ["lock a {} -- echo --places 3", "lock {} a echo --places 3"])
+@pytest.mark.parametrize("line", ["lock run a {} -- echo --places 3", "lock run {} a echo --places 3"])
 def test_places_is_a_hidden_alias_of_limit(line: str, flag: str) -> None:
-    context = parse(line.format(flag))
+    context = parse(line.format(flag))  # `run` is the implicit verb of `lock NAME`
     assert (context.params["name"], context.params["limit"]) == ("a", 2)
     assert list(context.params["arguments"]) == ["echo", "--places", "3"]
     assert "--places" not in context.get_help()

@@ -42,9 +42,9 @@ from coordd_cli.parsing.token_options import (
 from coordd_cli.parsing.values import about_file, read_document
 from coordd_cli.render import as_object
 
-app = noun("Say who may do what: tokens and policies.")
-token = noun("List, create, change and delete tokens.")
-policy = noun("List, write and delete policies, which say what a token may do.")
+app = noun("Manage ACL tokens and policies.")
+token = noun("List, create, update and delete tokens.")
+policy = noun("List, write and delete policies, which define a token's permissions.")
 app.add_typer(token, name="token")
 app.add_typer(policy, name="policy")
 
@@ -59,12 +59,12 @@ PolicyName = Annotated[str, typer.Argument(help="The policy's name.", autocomple
 @app.command("bootstrap")
 @command
 def bootstrap(call: Call, out: Out = None) -> None:
-    """Create the first management token and deny everything that no token allows. Works once.
+    """Create the first management token and enable ACLs, denying everything by default. Works once.
 
-    Where programs run already, type `coordctl acl default allow` first: then nothing is denied that works today.
+    If applications already use the cluster, run `coordctl acl default allow` first, so that they keep working.
 
-    If its secret is lost: the refusal of a second bootstrap names an index. Write it into the file acl-bootstrap-reset in the
-    leader's data folder, and it works once more.
+    If the secret is lost, run bootstrap again: the error names an index. Write that index to the file
+    acl-bootstrap-reset in the leader's data directory to allow one more bootstrap.
     """
     _require_new(out)
     from coordd.access.sealing import first_token
@@ -109,13 +109,16 @@ def why(
     accessor: Annotated[
         str,
         typer.Argument(
-            metavar="TOKEN", help="Its accessor; `anonymous` for those without one.", autocompletion=completion.tokens
+            metavar="TOKEN",
+            help="The token's accessor, or `anonymous` for requests without a token.",
+            autocompletion=completion.tokens,
         ),
     ],
     resource: Annotated[str, typer.Argument(help="Such as key:app/config, service:web, node:n1 or operator.")],
     verb: Annotated[Literal["read", "write"], typer.Argument(help="read or write.")],
 ) -> None:
-    """Say whether a token may do something, and which rule of which policy decides. Exit code 4 if it may not."""
+    """Check whether a token has a permission, and show the policy and rule that decide. Exit code 4 if it is
+    denied."""
     from coordd.access.explain import explain, split_resource
 
     split_resource(resource)  # a fault in it is told before anybody is asked
@@ -129,11 +132,13 @@ def why(
 @command
 def default_policy(
     call: Call,
-    policy: Annotated[Literal["allow", "deny"] | None, typer.Argument(help="Left out: show it.")] = None,
+    policy: Annotated[
+        Literal["allow", "deny"] | None, typer.Argument(help="The new default policy. Omit it to show the current one.")
+    ] = None,
 ) -> None:
-    """Show or set what a token may do where none of its rules speaks; `allow` never means tokens and policies.
+    """Show or set the default policy, which applies if no rule matches. `allow` never covers tokens and policies.
 
-    Set to allow before `acl bootstrap`, access control begins without denying anything that has worked so far.
+    Set it to allow before `acl bootstrap` to enable ACLs without denying requests that work today.
     """
     if policy is not None:
         done = call.link.write(AclConfigure(policy), Done)
@@ -147,11 +152,13 @@ def default_policy(
 @command
 def join_token(
     call: Call,
-    hours: Annotated[float, typer.Option(min=0.01, max=8_760, help="How long it works.")] = 1.0,
-    reusable: Annotated[bool, typer.Option("--reusable", help="For any number of agents, not for one.")] = False,
+    hours: Annotated[float, typer.Option(min=0.01, max=8_760, help="How long the token is valid.")] = 1.0,
+    reusable: Annotated[
+        bool, typer.Option("--reusable", help="Let any number of agents use the token, not just one.")
+    ] = False,
     out: Out = None,
 ) -> None:
-    """Create a token that allows nothing but to set up a new agent: its `join_token_file`."""
+    """Create a token that can only enroll a new agent, for the agent's `join_token_file`."""
     import time
 
     from coordd.access.builtin import JOIN, JOIN_ONCE
@@ -173,11 +180,11 @@ def create(
     service_identity: ServiceNames = None,
     node_identity: NodeNames = None,
     expires_after: ExpiresAfter = None,
-    description: Annotated[str, typer.Option(help="For people.")] = "",
-    management: Annotated[bool, typer.Option("--management", help="May do everything.")] = False,
+    description: Annotated[str, typer.Option(help="A human-readable description.")] = "",
+    management: Annotated[bool, typer.Option("--management", help="Grant all permissions.")] = False,
     out: Out = None,
 ) -> None:
-    """Create a token. It may do what its policies, its roles and its identities allow together."""
+    """Create a token with the combined permissions of its policies, roles and identities."""
     _require_new(out)
     grants, expires = identities(policy or (), service_identity or (), node_identity or ()), end_of(expires_after)
     roles = role_ids(call, role or ())
@@ -193,19 +200,20 @@ def update(
     accessor: Annotated[
         str,
         typer.Argument(
-            help="The token; `anonymous` is the one of those who show none.", autocompletion=completion.tokens
+            help="The token's accessor, or `anonymous` for requests without a token.", autocompletion=completion.tokens
         ),
     ],
     policy: PolicyNames = None,
     role: RoleNames = None,
     service_identity: ServiceNames = None,
     node_identity: NodeNames = None,
-    description: Annotated[str | None, typer.Option(help="For people; the old one if left out.")] = None,
-    management: Annotated[bool, typer.Option("--management", help="May do everything.")] = False,
+    description: Annotated[str | None, typer.Option(help="A human-readable description; unchanged if omitted.")] = None,
+    management: Annotated[bool, typer.Option("--management", help="Grant all permissions.")] = False,
 ) -> None:
-    """Give a token other policies, all that it shall have. Its secret and its end stay.
+    """Replace all policies of a token. Its secret and expiry are kept.
 
-    So do its roles, and its identities of services and of nodes, unless others are named; --role '' takes all of them away.
+    Its roles, service identities and node identities are kept unless you give new ones; --role '' removes all of
+    them.
     """
     found = call.link.read(ListTokens(accessor), Tokens).tokens
     if not found and accessor != "anonymous":
@@ -242,7 +250,7 @@ def _named(values: list[str] | None) -> list[str]:
 @token.command("list")
 @command
 def list_tokens(call: Call) -> None:
-    """List tokens, without their secrets, which nobody has."""
+    """List tokens. Their secrets are not stored, so they can't be shown."""
     found = call.link.read(ListTokens(), Tokens).tokens
     rows = [as_object(one) | (in_cells(one.details) if not call.render.json else {}) for one in found]
     call.render.rows(rows, ["accessor", "description", "policies", "management", "roles", "identities", "expires"])
@@ -251,9 +259,12 @@ def list_tokens(call: Call) -> None:
 @token.command("delete")
 @command
 def delete_token(
-    call: Call, accessor: Annotated[str, typer.Argument(help="Not the secret.", autocompletion=completion.tokens)]
+    call: Call,
+    accessor: Annotated[
+        str, typer.Argument(help="The token's accessor, not its secret.", autocompletion=completion.tokens)
+    ],
 ) -> None:
-    """Delete a token. Exit code 3 if there is none: a misspelt one must not pass for one that is deleted."""
+    """Delete a token. Exit code 3 if it does not exist, so that a typo can't look like a revocation."""
     if not any(one.accessor == accessor for one in call.link.read(ListTokens(), Tokens).tokens):
         raise NotFoundError(f"there is no token with the accessor {accessor!r}")
     done = call.link.write(AclDeleteToken(accessor), Done)
@@ -266,7 +277,7 @@ def put_policy(
     call: Call,
     name: PolicyName,
     rules: Annotated[str, typer.Argument(help="Rules as JSON, @FILE with them, or - for standard input.")],
-    description: Annotated[str, typer.Option(help="For people.")] = "",
+    description: Annotated[str, typer.Option(help="A human-readable description.")] = "",
 ) -> None:
     """Create or replace a policy, such as '{"key_prefix": {"app/": "write"}, "service": {"web": "read"}}'."""
     from coordd.access.rules import parse_rules
@@ -287,8 +298,10 @@ def write_policy(
     call: Call,
     name: PolicyName,
     rules: Annotated[str, typer.Argument(help="Rules in Consul's HCL or as JSON, @FILE with them, or -.")],
-    description: Annotated[str, typer.Option(help="For people.")] = "",
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only say which tokens would lose or gain what.")] = False,
+    description: Annotated[str, typer.Option(help="A human-readable description.")] = "",
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Only show the permissions that each token would gain or lose.")
+    ] = False,
 ) -> None:
     """Create or replace a policy, such as 'key_prefix "app/" { policy = "write" }'."""
     import uuid
@@ -317,9 +330,10 @@ def write_policy(
 @policy.command("list")
 @command
 def list_policies(
-    call: Call, name: Annotated[str, typer.Argument(help="Only this one.", autocompletion=completion.policies)] = ""
+    call: Call,
+    name: Annotated[str, typer.Argument(help="Show only this policy.", autocompletion=completion.policies)] = "",
 ) -> None:
-    """List policies with their rules, also those that are built in and can't be changed."""
+    """List policies with their rules, including the read-only built-in policies."""
     from coordd.access.builtin import BUILTIN, as_stored
 
     found = call.link.read(ListPolicies(name), Policies).policies
@@ -332,7 +346,7 @@ def list_policies(
 @policy.command("delete")
 @command
 def delete_policy(call: Call, name: PolicyName) -> None:
-    """Delete a policy that no token and no role has any more. Exit code 3 if there is none."""
+    """Delete a policy that no token or role uses. Exit code 3 if it does not exist."""
     from coordd.access.builtin import builtin
 
     if not call.link.read(ListPolicies(name), Policies).policies:

@@ -10,7 +10,7 @@ from coordd_cli.call import Call, command
 from coordd_cli.files import give_to_service
 from coordd_cli.parsing.command_groups import noun
 
-app = noun("Make the keys by which servers and agents know each other.")
+app = noun("Generate the keys that authenticate servers and agents.")
 
 
 @app.command("generate")
@@ -19,7 +19,7 @@ def generate(
     call: Call,
     out: Annotated[Path | None, typer.Option(help="Write the pair to this new file, mode 0600.")] = None,
 ) -> None:
-    """Draw a CURVE key pair and print its public key. Without --out the secret one is printed too."""
+    """Generate a CURVE key pair and print its public key. Without --out, also print the secret key."""
     from coordd.transport.security import generate as draw
     from coordd.transport.security import write_key_file
 
@@ -38,10 +38,10 @@ def cluster(
     call: Call,
     out: Annotated[Path | None, typer.Option(help="Write the secret to this new file, mode 0600.")] = None,
     secret_file: Annotated[
-        Path | None, typer.Option(help="Print the public key of this secret, and draw none.")
+        Path | None, typer.Option(help="Print the public key of this existing secret instead of generating one.")
     ] = None,
 ) -> None:
-    """Draw the secret that all servers of a cluster share, and print it with its public key, which is for agents."""
+    """Generate the secret that all servers of a cluster share, and print it with its public key, which agents need."""
     from coordd.errors import ConfigError
     from coordd.transport.security import ClusterSecret, read_cluster_secret, write_secret_file
 

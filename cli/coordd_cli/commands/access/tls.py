@@ -10,14 +10,14 @@ from coordd_cli.call import Call, command
 from coordd_cli.files import give_to_service
 from coordd_cli.parsing.command_groups import noun
 
-app = noun("Make certificates for the HTTPS of agents.")
-ca = noun("Make an authority of your own.")
-cert = noun("Make certificates that it signs.")
+app = noun("Create certificates for the agents' HTTPS API.")
+ca = noun("Create a certificate authority (CA).")
+cert = noun("Create certificates signed by the CA.")
 app.add_typer(ca, name="ca")
 app.add_typer(cert, name="cert")
 
 
-Directory = Annotated[Path, typer.Option("--dir", help="Folder for the files.")]
+Directory = Annotated[Path, typer.Option("--dir", help="Directory for the files.")]
 
 
 @ca.command("create")
@@ -25,10 +25,10 @@ Directory = Annotated[Path, typer.Option("--dir", help="Folder for the files.")]
 def create_ca(
     call: Call,
     folder: Directory = Path(),
-    name: Annotated[str, typer.Option(help="What it is called in certificates.")] = "coordd CA",
+    name: Annotated[str, typer.Option(help="The CA's name in certificates.")] = "coordd CA",
     days: Annotated[int, typer.Option(min=1, max=36_500, help="How long it is valid.")] = 1_825,
 ) -> None:
-    """Make ca.pem, which clients need, and ca-key.pem, which nobody else may read."""
+    """Create ca.pem, which clients need, and ca-key.pem, which must be kept secret."""
     from coordd_cli.commands.access.certificates import create_authority
 
     written = create_authority(folder, name, days)
@@ -39,14 +39,19 @@ def create_ca(
 @command
 def create_cert(
     call: Call,
-    name: Annotated[str, typer.Argument(help="Name of the files, and of who shows it: a host, or a client.")],
+    name: Annotated[
+        str, typer.Argument(help="The host or client that the certificate identifies; also names the files.")
+    ],
     folder: Directory = Path(),
-    dns: Annotated[list[str] | None, typer.Option(help="A further name of the host. May be repeated.")] = None,
+    dns: Annotated[list[str] | None, typer.Option(help="An additional DNS name of the host. May be repeated.")] = None,
     ip: Annotated[list[str] | None, typer.Option(help="An address of the host. May be repeated.")] = None,
-    client: Annotated[bool, typer.Option("--client", help="For a client, not for an agent.")] = False,
+    client: Annotated[
+        bool, typer.Option("--client", help="Create a client certificate instead of an agent's.")
+    ] = False,
     days: Annotated[int, typer.Option(min=1, max=36_500, help="How long it is valid.")] = 365,
 ) -> None:
-    """Make NAME.pem and NAME-key.pem, signed by the authority in the same folder. An agent's is also for localhost."""
+    """Create NAME.pem and NAME-key.pem, signed by the CA in the same directory. An agent's certificate also covers
+    localhost."""
     from coordd_cli.commands.access.certificates import Written, create_certificate
 
     authority = Written(folder / "ca.pem", folder / "ca-key.pem")

@@ -14,13 +14,15 @@ from coordd_cli.documents import Document, text_or_base64
 @command
 def event(
     call: Call,
-    payload: Annotated[str, typer.Argument(help="What it says, at most 512 bytes with its name.")] = "",
-    name: Annotated[str, typer.Option(help="Its name. Without one the last events are listed.")] = "",
-    node: Annotated[str, typer.Option(metavar="REGEX", help="Only for nodes with such a name.")] = "",
-    service: Annotated[str, typer.Option(metavar="REGEX", help="Only for nodes with such a service.")] = "",
-    tag: Annotated[str, typer.Option(metavar="REGEX", help="With --service: and with such a tag on it.")] = "",
+    payload: Annotated[str, typer.Argument(help="The payload; at most 512 bytes, including the name.")] = "",
+    name: Annotated[str, typer.Option(help="The event's name. Omit it to list recent events.")] = "",
+    node: Annotated[str, typer.Option(metavar="REGEX", help="Only for nodes whose name matches.")] = "",
+    service: Annotated[str, typer.Option(metavar="REGEX", help="Only for nodes with a matching service.")] = "",
+    tag: Annotated[
+        str, typer.Option(metavar="REGEX", help="With --service: only if the service has a matching tag.")
+    ] = "",
 ) -> None:
-    """Send a short message to programs on all hosts, or list the last ones. They read it over HTTP (/v1/event/list)."""
+    """Fire a user event on all hosts, or list recent events. Applications read them over HTTP (/v1/event/list)."""
     if not name:
         if payload or node or service or tag:
             raise UsageError("an event needs a name: --name NAME")

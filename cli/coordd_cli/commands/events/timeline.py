@@ -24,23 +24,25 @@ def timeline(
     call: Call,
     service: Annotated[
         str,
-        typer.Option(help="Only of this service and the nodes on which it runs.", autocompletion=completion.services),
+        typer.Option(
+            help="Only events of this service and the nodes that it runs on.", autocompletion=completion.services
+        ),
     ] = "",
-    node: Annotated[str, typer.Option(help="Only of this node.", autocompletion=completion.nodes)] = "",
+    node: Annotated[str, typer.Option(help="Only events of this node.", autocompletion=completion.nodes)] = "",
     lock: Annotated[
         str | None,
         typer.Option(
             metavar="PREFIX",
-            help="Who held locks that begin so, and why not any more.",
+            help="Show who held locks with this prefix, and why each was released.",
             autocompletion=completion.locks,
         ),
     ] = None,
     key: Annotated[
         str | None,
-        typer.Option(metavar="PREFIX", help="Changes of keys that begin so, if the cluster keeps a history of keys."),
+        typer.Option(metavar="PREFIX", help="Show changes of keys with this prefix, if key history is enabled."),
     ] = None,
     last: Annotated[int | None, duration("Only what has happened within this time.")] = None,
-    limit: Annotated[int, typer.Option(min=1, help="At most so many rows.")] = 100,
+    limit: Annotated[int, typer.Option(min=1, help="Maximum number of rows.")] = 100,
 ) -> None:
     """Show what has happened to services, nodes, servers and locks, the newest first.
 

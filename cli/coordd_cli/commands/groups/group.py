@@ -25,7 +25,7 @@ from coordd_cli.parsing.command_groups import noun
 if TYPE_CHECKING:
     from coordd_cli.commands.groups.moves import Clusters
 
-app = noun("Give keys a cluster of their own on the same servers.")
+app = noun("Shard keys across Raft groups on the same servers.")
 
 Name = Annotated[str, typer.Argument(help="The group's name.", autocompletion=completion.groups)]
 
@@ -33,7 +33,7 @@ Name = Annotated[str, typer.Argument(help="The group's name.", autocompletion=co
 @app.command("list")
 @command
 def list_groups(call: Call) -> None:
-    """List the groups, their leaders and servers, and which keys live there or are on their way."""
+    """List the Raft groups with their leaders and servers, and the prefixes that they own or are receiving."""
     from coordd_cli.commands.groups.moves import Clusters
 
     clusters = Clusters(call)
@@ -94,19 +94,20 @@ def add(
     call: Call,
     name: Annotated[str, typer.Argument(help="The group's name.")],
     prefix: Annotated[
-        list[str] | None, typer.Option("--prefix", metavar="KEYPREFIX", help="Keys to move there. May be repeated.")
+        list[str] | None,
+        typer.Option("--prefix", metavar="KEYPREFIX", help="A key prefix to move to the group. May be repeated."),
     ] = None,
     leader: Annotated[
         str | None,
         typer.Option(
             "--leader",
             metavar="SERVER",
-            help="The server that should lead it; if left out, one that leads nothing else.",
+            help="The preferred leader; by default a server that leads no other group.",
             autocompletion=completion.servers,
         ),
     ] = None,
 ) -> None:
-    """Run another cluster on these servers, and move keys there while programs go on."""
+    """Start another Raft group on these servers, and move keys to it without downtime."""
     from coordd_cli.commands.groups.moves import Clusters, wait
 
     clusters = Clusters(call)
@@ -169,18 +170,18 @@ def _missing(call: Call, name: str) -> str:
 @command
 def move(
     call: Call,
-    prefix: Annotated[str, typer.Argument(help="The keys that begin with this.", autocompletion=completion.keys)],
+    prefix: Annotated[str, typer.Argument(help="The key prefix.", autocompletion=completion.keys)],
     to: Annotated[
         str,
         typer.Option(
             "--to",
             metavar="GROUP",
-            help="A group, or the first cluster by its name.",
+            help="The name of a group, or of the root cluster.",
             autocompletion=completion.groups,
         ),
     ],
 ) -> None:
-    """Move keys to a group or back, while programs go on."""
+    """Move keys to a group or back to the root cluster, without downtime."""
     from coordd_cli.commands.groups.moves import Clusters
 
     clusters = Clusters(call)
@@ -192,7 +193,7 @@ def move(
 @app.command("merge")
 @command
 def merge(call: Call, name: Name) -> None:
-    """Bring all keys of a group back, and remove it."""
+    """Move all keys of a group back to the root cluster, and remove the group."""
     from coordd_cli.commands.groups.moves import Clusters
 
     clusters = Clusters(call)
@@ -211,10 +212,10 @@ def remove(
     call: Call,
     name: Name,
     lose_keys: Annotated[
-        bool, typer.Option("--lose-keys", help="Even if keys live there: the group is lost for good, and they with it.")
+        bool, typer.Option("--lose-keys", help="Remove the group even if it owns keys. They are lost permanently.")
     ] = False,
 ) -> None:
-    """Remove a group in which no keys live, with its files. `coordctl group merge` brings them back before."""
+    """Remove a group that owns no keys, and delete its files. `coordctl group merge` moves its keys back first."""
     _remove(call, name, lost=lose_keys)
 
 

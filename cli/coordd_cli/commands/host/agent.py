@@ -24,17 +24,17 @@ WAIT_SECONDS, ANSWER_SECONDS = 10, 10
 @command
 def maint(
     call: Call,
-    enable: Annotated[bool, typer.Option("--enable", help="Begin maintenance.")] = False,
-    disable: Annotated[bool, typer.Option("--disable", help="End it.")] = False,
+    enable: Annotated[bool, typer.Option("--enable", help="Enable maintenance mode.")] = False,
+    disable: Annotated[bool, typer.Option("--disable", help="Disable maintenance mode.")] = False,
     service: Annotated[
         str,
         typer.Option(
-            help="Only of the service with this id, not of the whole host.", autocompletion=completion.instances
+            help="Apply to the service with this id, not to the whole host.", autocompletion=completion.instances
         ),
     ] = "",
     reason: Note = "",
 ) -> None:
-    """Keep this host or one of its services out of DNS, or list what is kept out. Programs go on running."""
+    """Set or list maintenance mode, which removes this host or one of its services from DNS. Services keep running."""
     if enable and disable:
         raise UsageError("--enable and --disable exclude each other")
     if enable or disable:
@@ -53,7 +53,8 @@ def maint(
 
 @command
 def reload(call: Call) -> None:
-    """Let the agent read its configuration, token and service files again. What a wrong one said before stays."""
+    """Reload the agent's configuration, token and service files. If a file is invalid, its previous contents stay
+    in effect."""
     try:
         reply = call.link.local(Reload(), Ok)
     except InvalidError as error:
@@ -68,7 +69,8 @@ def reload(call: Call) -> None:
 
 @command
 def leave(call: Call) -> None:
-    """Take this host out of the catalog and end its agent. One that is only stopped keeps its place, as failed."""
+    """Remove this host from the catalog and stop its agent. An agent that is merely stopped stays in the catalog as
+    failed."""
     call.link.local(Leave(), Ok)
     call.render.done("this host has left the cluster, and its agent ends", left=True)
 
@@ -83,7 +85,7 @@ def monitor(
         bool, typer.Option("--log-json", help="Print each line as JSON, as --output json does.")
     ] = False,
 ) -> None:
-    """Print the agent's last log lines, and new ones as they come, until you end it."""
+    """Print the agent's recent log lines, then stream new ones until interrupted."""
     exit_on_sigterm()
     as_json, after = log_json or call.render.json, 0
     while True:

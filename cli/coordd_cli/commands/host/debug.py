@@ -25,13 +25,11 @@ _LOG_ENTRIES = 200
 @command
 def debug(
     call: Call,
-    file: Annotated[
-        Path | None, typer.Argument(help="Where to write it; coordd-debug-TIME.tar.gz if left out.")
-    ] = None,
+    file: Annotated[Path | None, typer.Argument(help="The output file; coordd-debug-TIME.tar.gz by default.")] = None,
 ) -> None:
-    """Write a file for a report of a fault: versions, figures, and what the last log entries were.
+    """Write an archive for a bug report: versions, metrics and a summary of recent log entries.
 
-    It holds addresses and names of servers, but no keys' values, tokens or settings. Look into it before you send it.
+    It contains server names and addresses, but no values of keys, tokens or settings. Review it before you send it.
     """
     path = file or Path(f"coordd-debug-{time.strftime('%Y%m%d-%H%M%S')}.tar.gz")
     parts = {

@@ -32,13 +32,14 @@ _BIN = "/usr/local/bin/"
 @command
 def install_units(
     call: Call,
-    root: Annotated[Path, typer.Option(metavar="DIR", help="Write below this folder, as if it were /.")] = Path("/"),
+    root: Annotated[Path, typer.Option(metavar="DIR", help="Write under this directory, as if it were /.")] = Path("/"),
 ) -> None:
-    """Write systemd's units for this installation, and the files that make their user and folders.
+    """Install the systemd units, and the files that create their user and directories.
 
-    They replace those of an earlier version: changes of your own belong into `systemctl edit`. Nothing is started.
+    They replace the units of an earlier version, so make your own changes with `systemctl edit`. Nothing is
+    started.
 
-    Files in /etc/coordd that only the folder's mode has protected get a mode that protects them.
+    Files in /etc/coordd that were protected only by the directory's mode get a restrictive mode of their own.
     """
     source = _IN_PACKAGE if is_directory(_IN_PACKAGE) else _IN_SOURCE_TREE
     programs = Path(sys.argv[0]).resolve().parent

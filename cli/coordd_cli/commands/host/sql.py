@@ -23,24 +23,26 @@ _NUMBER = re.compile(r"[+-]?[0-9]+([.,][0-9]+)?")
 @command
 def sql(
     call: Call,
-    query: Annotated[str | None, typer.Argument(help="A SELECT; the tables are listed if left out.")] = None,
+    query: Annotated[str | None, typer.Argument(help="A SELECT statement. Omit it to list the tables.")] = None,
     file: Annotated[
         Path | None,
         typer.Option(
             "--file",
             metavar="PATH",
-            help="A server's data folder, or a copy of its state or log; COORD_DATA_DIR or /var/lib/coordd if left out.",
+            help="A server's data directory, or a copy of its state or log; COORD_DATA_DIR or /var/lib/coordd by default.",
         ),
     ] = None,
-    log: Annotated[bool, typer.Option("--log", help="Look at the log, in the view `log`, not at the state.")] = False,
-    schema: Annotated[bool, typer.Option("--schema", help="Print the SQL that made the tables.")] = False,
+    log: Annotated[
+        bool, typer.Option("--log", help="Query the Raft log (the view `log`) instead of the state.")
+    ] = False,
+    schema: Annotated[bool, typer.Option("--schema", help="Print the schema as SQL.")] = False,
     as_csv: Annotated[bool, typer.Option("--csv", help="Print rows as CSV.")] = False,
-    rows: Annotated[int, typer.Option(min=1, help="Most rows to print.")] = 1000,
+    rows: Annotated[int, typer.Option(min=1, help="Maximum number of rows to print.")] = 1000,
     within: Annotated[int, duration("Longest time to look.", default="10s")] = 10_000,
 ) -> None:
-    """Ask a server's replicated state by SQL, read-only. It may be running.
+    """Query a server's replicated state with read-only SQL. The server may be running.
 
-    Secrets, and identities that work like secrets, are null. That takes the right to read the files, and no token.
+    Secrets, and ids that work like secrets, are shown as null. You need permission to read the files, but no token.
     """
     from coordd import inspection
 

@@ -32,17 +32,19 @@ def validate(
     paths: Annotated[
         list[Path] | None,
         typer.Argument(
-            metavar="[PATH]...", help="Settings, definitions of services, or folders of them; /etc/coordd if left out."
+            metavar="[PATH]...",
+            help="Configuration files, service definitions, or directories of them; /etc/coordd by default.",
         ),
     ] = None,
     no_files: Annotated[
         bool,
         typer.Option(
-            "--no-files", help="Pass over keys, tokens and other files that settings name, as on another host."
+            "--no-files",
+            help="Skip keys, tokens and other files that the settings refer to, as when checking for another host.",
         ),
     ] = False,
 ) -> None:
-    """Check files for a server or an agent, and say what is wrong. Nothing is started. Exit code 2 if anything is wrong."""
+    """Validate the configuration of a server or agent without starting it. Exit code 2 if it is invalid."""
     files = [file for path in paths or [Path("/etc/coordd")] for file in _files(path)]
     found = {file: faults_of(file, not no_files) for file in files}
     wrong = [fault for faults in found.values() for fault in faults]

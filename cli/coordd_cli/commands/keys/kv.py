@@ -22,10 +22,10 @@ from coordd_cli.render import escaped, shortened
 app = noun("Read and write keys.")
 
 Key = Annotated[str, typer.Argument(help="The key.", autocompletion=completion.keys)]
-Prefix = Annotated[str, typer.Argument(help="Only keys that begin with this.", autocompletion=completion.keys)]
+Prefix = Annotated[str, typer.Argument(help="Only keys with this prefix.", autocompletion=completion.keys)]
 Cas = Annotated[
     int | None,
-    typer.Option(min=0, help="Only if the key's modify index is this; 0: only if there is no such key."),
+    typer.Option(min=0, help="Only if the key has this modify index; 0: only if the key does not exist."),
 ]
 ModifyIndex = Annotated[
     int | None,
@@ -33,16 +33,16 @@ ModifyIndex = Annotated[
 ]
 FenceOption = Annotated[
     Fence | None,
-    typer.Option(parser=parse_fence, metavar="NAME:TOKEN", help="Only while this grant of the lock is held."),
+    typer.Option(parser=parse_fence, metavar="NAME:TOKEN", help="Only while the lock is held with this fencing token."),
 ]
 
 
 @app.command("get")
 @command
 def get(call: Call, key: Key) -> None:
-    """Print the value of a key, byte for byte. Exit code 3 if there is none.
+    """Print the value of a key, byte for byte. Exit code 3 if the key does not exist.
 
-    /app/a is app/a, as in Consul's command, where no key has that name itself.
+    As in Consul's CLI, /app/a means app/a, unless a key is literally named /app/a.
     """
     found = call.link.read(KvGet(key), KvPairs).pairs
     if not found and key.startswith("/"):
@@ -65,12 +65,13 @@ def put(
     cas: Cas = None,
     modify_index: ModifyIndex = None,
     fence: FenceOption = None,
-    flags: Annotated[int, typer.Option(min=0, max=2**64 - 1, help="A number kept beside the value.")] = 0,
+    flags: Annotated[int, typer.Option(min=0, max=2**64 - 1, help="A number stored with the value.")] = 0,
     literal: Annotated[
-        bool, typer.Option("--literal", help="Take VALUE itself, also if it is - or begins with @.")
+        bool, typer.Option("--literal", help="Use VALUE literally, even if it is - or begins with @.")
     ] = False,
 ) -> None:
-    """Set a key. /app/a is app/a, as in Consul's command, unless there are keys below /app/, as etcd's clients name them."""
+    """Set a key. As in Consul's CLI, /app/a means app/a, unless there are keys under /app/, as etcd's clients write
+    them."""
     key = _own_name(call, key)
     cas = cas if modify_index is None else modify_index
     content = value.encode("utf-8", "surrogateescape") if literal else _content(call, value)
@@ -93,7 +94,7 @@ def delete(
     fence: FenceOption = None,
     recurse: Annotated[bool, typer.Option("--recurse", help="Delete every key that begins with KEY.")] = False,
 ) -> None:
-    """Delete a key. It is no error if there is none."""
+    """Delete a key. Succeeds even if the key does not exist."""
     cas = cas if modify_index is None else modify_index
     if recurse and (cas is not None or fence is not None):
         raise UsageError("--recurse goes neither with --cas nor with --fence")
@@ -150,10 +151,12 @@ def _delete_tree(call: Call, prefix: str) -> Done:
 def list_(
     call: Call,
     prefix: Prefix = "",
-    keys: Annotated[bool, typer.Option("--keys", help="Leave the values out.")] = False,
-    separator: Annotated[str, typer.Option(help="Fold keys that go on behind this into one; keys only.")] = "",
+    keys: Annotated[bool, typer.Option("--keys", help="List only keys, without values.")] = False,
+    separator: Annotated[
+        str, typer.Option(help="List keys only up to this separator, like directories. Omits values.")
+    ] = "",
 ) -> None:
-    """List keys with their values; a table shows the beginning of long ones."""
+    """List keys with their values. Long values are truncated in a table."""
     prefix = _own_prefix(call, prefix)
     if keys or separator:
         names = call.link.read(KvList(prefix, keys_only=True, separator=separator), Keys).keys
@@ -219,9 +222,9 @@ def _pairs_in(text: str) -> list[_Pair] | list[_HttpPair]:
 @app.command("export")
 @command
 def export(call: Call, prefix: Prefix = "") -> None:
-    """Print keys with values and flags as JSON, for `kv import`, Consul's too.
+    """Print keys with values and flags as JSON, for `coordctl kv import` or `consul kv import`.
 
-    Keys that live only as long as a process, session or lease are left out, and those that tell who has a lock.
+    Ephemeral keys (bound to a process, session or lease) and keys that record lock holders are omitted.
     """
     from coordd_cli.key_writes import tells_holders
 
@@ -236,9 +239,10 @@ def export(call: Call, prefix: Prefix = "") -> None:
 def import_(
     call: Call,
     data: Annotated[str, typer.Argument(help="The JSON, @FILE, or - for standard input.")],
-    prefix: Annotated[str, typer.Option(help="Goes before every key.")] = "",
+    prefix: Annotated[str, typer.Option(help="Prefix to prepend to every key.")] = "",
 ) -> None:
-    """Set keys from the JSON of `kv export`, or of GET /v1/kv/PREFIX?recurse. Keys are written over, unless locked."""
+    """Import keys from the JSON of `kv export` or GET /v1/kv/PREFIX?recurse. Existing keys are overwritten unless
+    locked."""
     from coordd.client.request_types import expect
     from coordd_cli.key_writes import tells_holders, write_keys
 

@@ -24,7 +24,7 @@ from coordd_cli.commands.keys.kv import app
 from coordd_cli.documents import text_or_base64
 from coordd_cli.render import shortened
 
-Copied = Annotated[str, typer.Argument(help="The keys that begin with this.")]
+Copied = Annotated[str, typer.Argument(help="The key prefix.")]
 
 
 @app.command("follow")
@@ -32,15 +32,14 @@ Copied = Annotated[str, typer.Argument(help="The keys that begin with this.")]
 def follow(
     call: Call,
     prefix: Copied,
-    source: Annotated[str, typer.Option("--from", metavar="DATACENTER", help="The datacenter that writes them.")],
+    source: Annotated[str, typer.Option("--from", metavar="DATACENTER", help="The datacenter that owns the keys.")],
     delete_missing: Annotated[
-        bool, typer.Option("--delete-missing", help="Delete keys here that it does not have, however many they are.")
+        bool, typer.Option("--delete-missing", help="Delete local keys that the source lacks, however many there are.")
     ] = False,
 ) -> None:
-    """Copy keys from another datacenter, and go on after that has stopped.
+    """Mirror a prefix from another datacenter, or resume a mirror that has stopped.
 
-    They can be read here, but no longer written. Keys that only this side has are kept aside: `kv
-    conflicts` shows them.
+    The keys become read-only here. Keys that exist only here are saved as conflicts: see `kv conflicts`.
     """
     _done(call, FollowKeys(prefix, source, delete_missing))
     if not all(one.returns for one in call.link.read(ListCopies(prefix), Copies).copies):
@@ -57,13 +56,13 @@ def promote(
     call: Call,
     prefix: Copied,
     incomplete: Annotated[
-        bool, typer.Option("--incomplete", help="Also if some keys are missing here, or are old.")
+        bool, typer.Option("--incomplete", help="Promote even if some keys are missing or stale here.")
     ] = False,
 ) -> None:
-    """Write the keys of a copy here from now on, after the other datacenter was lost.
+    """Promote a mirror, making its keys writable here, after the source datacenter was lost.
 
-    When that one comes back, it follows this one. What it has written and this side has not got is
-    kept aside there.
+    When that datacenter returns, it mirrors this one. Its writes that never arrived here are saved there as
+    conflicts.
     """
     _done(call, PromoteKeys(prefix, incomplete))
     call.render.done(f"{prefix} is written here from now on", prefix=prefix)
@@ -72,7 +71,7 @@ def promote(
 @app.command("unfollow")
 @command
 def unfollow(call: Call, prefix: Copied) -> None:
-    """Forget that keys have to do with another datacenter. They stay, and can be written here."""
+    """Stop mirroring a prefix. Its keys are kept, and become writable here."""
     while not call.link.write(UnfollowKeys(prefix), Done).ok:
         pass
     call.render.done(f"{prefix} belongs to this datacenter alone", prefix=prefix)
@@ -81,7 +80,7 @@ def unfollow(call: Call, prefix: Copied) -> None:
 @app.command("mirrors")
 @command
 def copies(call: Call) -> None:
-    """List the prefixes that are copied from another datacenter, or that one follows after a promotion."""
+    """List the prefixes that are mirrored from another datacenter, or were promoted here."""
     found = call.link.read(ListCopies(), Copies).copies
     columns = ["prefix", "written in", "state", "behind", "last contact", "aside"]
     if call.render.json:
@@ -132,9 +131,9 @@ def _shown(at: int) -> str:
 def aside(
     call: Call,
     prefix: Copied,
-    delete: Annotated[bool, typer.Option("--delete", help="Delete them for good.")] = False,
+    delete: Annotated[bool, typer.Option("--delete", help="Delete the conflicts permanently.")] = False,
 ) -> None:
-    """List what only this datacenter had written, and what the other one's keys have replaced."""
+    """List conflicts: local writes that were replaced by the keys of the source datacenter."""
     if delete:
         while not call.link.write(ForgetAside(prefix), Done).ok:
             pass

@@ -31,7 +31,10 @@ def transact(
     call: Call,
     steps: Annotated[
         list[str] | None,
-        typer.Argument(metavar="STEP...", help="Each in quotes; from standard input, one a line, if left out."),
+        typer.Argument(
+            metavar="STEP...",
+            help="The steps, each in quotes. If omitted, they are read from standard input, one per line.",
+        ),
     ] = None,
 ) -> None:
     """Change several things together, or nothing: coordctl txn 'if key limit 42' 'put limit 11' 'delete old'.

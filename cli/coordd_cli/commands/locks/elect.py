@@ -26,21 +26,23 @@ def elect(
     call: Call,
     name: Annotated[str, typer.Argument(help="The election's name.", autocompletion=completion.locks)],
     arguments: Annotated[
-        list[str] | None, typer.Argument(metavar="-- COMMAND [ARGUMENT]...", help="What to run while this host leads.")
+        list[str] | None,
+        typer.Argument(metavar="-- COMMAND [ARGUMENT]...", help="The command to run while this host is the leader."),
     ] = None,
-    value: Annotated[str, typer.Option(help="What others are told about the leader; HOST:PROCESS if left out.")] = "",
+    value: Annotated[str, typer.Option(help="The value that others see for the leader; HOST:PROCESS by default.")] = "",
     ttl: TTL = 15_000,
     wait: Annotated[int | None, duration("How long to stand for election; for ever if left out.")] = None,
     follow: Annotated[
-        bool, typer.Option("--follow", help="Without a command: print each leader, until ended.")
+        bool, typer.Option("--follow", help="Without a command: print each new leader until interrupted.")
     ] = False,
     pass_exit: PASS_EXIT = False,
 ) -> None:
-    """Run a command while this host leads: coordctl elect NAME -- COMMAND. Without a command, print who leads.
+    """Run a command while this host is the leader: coordctl elect NAME -- COMMAND. Without a command, print the
+    leader.
 
-    One of all hosts that run this leads, and the others wait in a queue. The command finds its fencing token in
-    COORD_LOCK_TOKEN, and is ended before another can lead (exit code 6). To see who leads takes only the right to read the key
-    NAME/.lock.
+    One of the hosts that run this is elected, and the others wait in a queue. The command gets its fencing token in
+    COORD_LOCK_TOKEN, and is killed before another host can be elected (exit code 6). Printing the leader requires
+    only read permission on the key NAME/.lock.
     """
     if not arguments:
         _show(call, name, follow)

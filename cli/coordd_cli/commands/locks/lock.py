@@ -23,14 +23,16 @@ from coordd_cli.parsing import completion
 from coordd_cli.parsing.command_groups import Noun, without_verb
 from coordd_cli.parsing.values import duration
 
-TTL: TypeAlias = Annotated[int, duration("How soon others are next if this host vanishes.", default="15s")]
+TTL: TypeAlias = Annotated[
+    int, duration("Session TTL: how soon the lock is released if this host fails.", default="15s")
+]
 PASS_EXIT: TypeAlias = Annotated[
-    bool, typer.Option("--pass-exit", help="End with the command's own exit code, not 1, when it fails.")
+    bool, typer.Option("--pass-exit", help="If the command fails, exit with its exit code instead of 1.")
 ]
 
 
 LockName = Annotated[str, typer.Argument(help="The lock's name.", autocompletion=completion.locks)]
-Prefix = Annotated[str, typer.Argument(help="Only locks whose names begin so.", autocompletion=completion.locks)]
+Prefix = Annotated[str, typer.Argument(help="Only locks with this prefix.", autocompletion=completion.locks)]
 _RUN = "run"
 
 
@@ -67,7 +69,7 @@ class _Run(TyperCommand):
         return super().make_context(info_name, args, parent, **extra)
 
 
-app = typer.Typer(cls=_Locks, invoke_without_command=True, help="Run a command while holding a lock, and see locks.")
+app = typer.Typer(cls=_Locks, invoke_without_command=True, help="Run a command while holding a lock, or inspect locks.")
 app.callback()(without_verb)
 
 
@@ -77,39 +79,46 @@ def run(
     call: Call,
     name: LockName,
     arguments: Annotated[
-        list[str] | None, typer.Argument(metavar="-- COMMAND [ARGUMENT]...", help="What to run while it is held.")
+        list[str] | None,
+        typer.Argument(metavar="-- COMMAND [ARGUMENT]...", help="The command to run while the lock is held."),
     ] = None,
     ttl: TTL = 15_000,
     wait: Annotated[
-        int | None, duration("How long to queue; 0: not at all, exit code 1 if it is held; for ever if left out.")
+        int | None, duration("How long to wait; forever by default. With 0, exit code 1 if the lock is held.")
     ] = None,
     limit: Annotated[
-        int, typer.Option(min=1, help="How many may run at once, the same for all who use this name; 1 if left out.")
+        int,
+        typer.Option(min=1, help="Maximum number of holders (a semaphore); all must use the same limit. Default: 1."),
     ] = 1,
     fenced: Annotated[
-        bool, typer.Option("--fenced", help="With --limit: in order, with a token for each; not for `consul lock -n`.")
+        bool,
+        typer.Option(
+            "--fenced",
+            help="With --limit: FIFO order and a fencing token per holder; incompatible with `consul lock -n`.",
+        ),
     ] = False,
-    shared: Annotated[bool, typer.Option("--shared", help="Together with others who share it.")] = False,
+    shared: Annotated[bool, typer.Option("--shared", help="Acquire the lock in shared mode.")] = False,
     also: Annotated[
-        list[str] | None, typer.Option(metavar="NAME", help="Take this lock too, all or none. May be repeated.")
+        list[str] | None,
+        typer.Option(metavar="NAME", help="Also acquire this lock, atomically: all or none. May be repeated."),
     ] = None,
-    purpose: Annotated[str, typer.Option(help="What for: shown to who waits and by `coordctl lock list`.")] = "",
+    purpose: Annotated[str, typer.Option(help="A description, shown to waiters and by `coordctl lock list`.")] = "",
     once: Annotated[
         str,
         typer.Option(
-            metavar="RUN_ID", help="Only if it has not succeeded for this RUN_ID on any host, such as a date."
+            metavar="RUN_ID", help="Skip the command if it has succeeded on any host for this RUN_ID, such as a date."
         ),
     ] = "",
     pass_exit: PASS_EXIT = False,
 ) -> None:
     """Run a command while holding a lock: coordctl lock NAME -- COMMAND.
 
-    It is the same lock as that of `consul lock NAME`: the key NAME/.lock. The command finds its fencing token in
-    COORD_LOCK_TOKEN and the lock's name in COORD_LOCK_NAME. It is ended before the lock could be somebody else's (exit
-    code 6). A DURATION is 500ms, 15s, 10m or 1h; a plain number means seconds.
+    This is the same lock as `consul lock NAME` uses: the key NAME/.lock. The command gets its fencing token in
+    COORD_LOCK_TOKEN and the lock's name in COORD_LOCK_NAME. It is killed before another client could acquire the
+    lock (exit code 6). A DURATION is 500ms, 15s, 10m or 1h; a plain number means seconds.
 
-    To see and steer locks: coordctl lock list, info NAME, release NAME, graph. A lock that is called like one of these
-    is taken all the same where -- stands before the command: coordctl lock list -- COMMAND.
+    To inspect and manage locks: coordctl lock list, info NAME, release NAME, graph. To acquire a lock with one of
+    these names, put -- before the command: coordctl lock list -- COMMAND.
     """
     if not arguments:
         raise UsageError(f"what is to run while {name!r} is held? coordctl lock {name} -- COMMAND")
@@ -136,7 +145,7 @@ def run(
 @app.command("list")
 @command
 def list_(call: Call, prefix: Prefix = "") -> None:
-    """List locks that are held or waited for, and keys that are locked through Consul's API (?acquire=)."""
+    """List locks that have holders or waiters, and keys that are locked through Consul's API (?acquire=)."""
     asked = call.link.read(ListLocks(prefix=prefix, keys=True), Locks)
     found = [one for one in asked.locks if one.name.startswith(prefix)]
     sessions = {one.id: one for one in call.link.read(ListSessions(), Sessions).sessions} if found else {}
@@ -148,7 +157,7 @@ def list_(call: Call, prefix: Prefix = "") -> None:
 @app.command("info")
 @command
 def info(call: Call, name: LockName) -> None:
-    """Show who holds a lock, who waits for it, and who had it last."""
+    """Show a lock's holders, its waiters and its previous holder."""
     found = call.link.read(ListLocks(name, past=True, keys=True), Locks).locks
     lock = next((one for one in found if one.holder), found[0] if found else None)
     if lock is None or not lock.holder:
@@ -173,19 +182,22 @@ def info(call: Call, name: LockName) -> None:
 def release(
     call: Call,
     name: LockName,
-    reason: Annotated[str, typer.Option(help="Why; the holder is told.")],
+    reason: Annotated[str, typer.Option(help="The reason, which is reported to the holder.")],
     token: Annotated[
-        int, typer.Option(help="Only from the holder with this fencing token; all holders if left out.")
+        int, typer.Option(help="Release only the holder with this fencing token; all holders by default.")
     ] = 0,
     key: Annotated[
         bool,
-        typer.Option("--key", help="Take the key NAME, locked through Consul's API, also if there is a lock NAME."),
+        typer.Option(
+            "--key", help="Release the key NAME, locked through Consul's API, even if there is also a lock NAME."
+        ),
     ] = False,
 ) -> None:
-    """Take a lock from its holder, who is told the reason. No write under its fencing token is accepted any more.
+    """Force the release of a lock, and report the reason to its holder. Writes with its fencing token are rejected
+    from then on.
 
-    The next one gets the lock when the holder has stopped, or after the holder's TTL. From a client of Consul's API its
-    session is taken, with everything that it holds: nothing else would tell it.
+    The next waiter gets the lock once the holder has stopped or its TTL has expired. If the holder uses Consul's
+    API, its session is destroyed, releasing everything that it holds, since there is no other way to notify it.
     """
     if key and token:
         raise UsageError("a key has no fencing token: give --key or --token")
@@ -215,7 +227,7 @@ def _refuse_semaphore(call: Call, name: str) -> None:
 @app.command("graph")
 @command
 def graph(call: Call, prefix: Prefix = "") -> None:
-    """Show who waits for whom, and who waits in a circle: none of these goes on by itself (exit code 1)."""
+    """Show the wait-for graph of locks. Exit code 1 if there is a deadlock."""
     found = call.link.read(GetLockGraph(prefix), LockGraph)
     sessions = {one.id: one.name or one.id for one in call.link.read(ListSessions(), Sessions).sessions}
     circles = [[sessions.get(one, one) for one in circle] for circle in found.circles]

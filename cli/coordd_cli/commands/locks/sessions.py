@@ -12,12 +12,12 @@ from coordd_cli.parsing import completion
 from coordd_cli.parsing.command_groups import noun
 from coordd_cli.render import as_object
 
-app = noun("List and end sessions.")
+app = noun("List and destroy sessions.")
 
 
 @app.command("list")
 @command
-def list_(call: Call, node: Annotated[str, typer.Option(help="Only of this node.")] = "") -> None:
+def list_(call: Call, node: Annotated[str, typer.Option(help="Only sessions of this node.")] = "") -> None:
     """List sessions."""
     found = call.link.read(ListSessions(node=node), Sessions).sessions
     rows = [as_object(one) for one in found]
@@ -29,7 +29,7 @@ def list_(call: Call, node: Annotated[str, typer.Option(help="Only of this node.
 def destroy(
     call: Call, id: Annotated[str, typer.Argument(help="The session's id.", autocompletion=completion.sessions)]
 ) -> None:
-    """End a session: its locks are released, or its keys deleted. It is no error if there is none."""
+    """Destroy a session, which releases its locks or deletes its keys. Succeeds even if the session does not exist."""
     there = bool(call.link.read(ListSessions(id=id), Sessions).sessions)
     done = call.link.write(DestroySession(id), Done)
     told = f"session {id} has ended" if there else f"nothing to end: there is no session {id}"

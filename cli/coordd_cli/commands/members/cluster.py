@@ -27,7 +27,7 @@ nodes = noun("List the hosts of the catalog, or remove one.")
 @nodes.command("list")
 @command
 def list_nodes(
-    call: Call, name: Annotated[str, typer.Argument(help="Only this one.", autocompletion=completion.nodes)] = ""
+    call: Call, name: Annotated[str, typer.Argument(help="Show only this node.", autocompletion=completion.nodes)] = ""
 ) -> None:
     """List the hosts of the catalog, with addresses and status."""
     found = [one for one in call.link.read(ListNodes(), Nodes).nodes if name in ("", one.node)]
@@ -43,7 +43,8 @@ def list_nodes(
 def deregister(
     call: Call, name: Annotated[str, typer.Argument(help="The node's name.", autocompletion=completion.nodes)]
 ) -> None:
-    """Remove a node with its services, checks and sessions. One whose agent lives comes back with its next heartbeat."""
+    """Remove a node with its services, checks and sessions. If its agent is running, the node returns with the next
+    heartbeat."""
     if not call.link.read(NodeCatalog(name), Catalog).entries:
         raise NotFoundError(f"there is no node {name}")
     alive = _node_statuses(call.link.read(ListChecks(node=name), Checks)).get(name) == "passing"
@@ -55,7 +56,8 @@ def deregister(
 
 @command
 def members(call: Call) -> None:
-    """List servers and agents with their state, and the servers of groups. Each server is asked itself whether it is alive."""
+    """List servers and agents with their state, including the servers of Raft groups. Each server is probed
+    directly."""
     from coordd_cli.commands.groups.moves import groups_beside
 
     servers = call.link.request(ServersRequest(), Servers).servers
@@ -161,10 +163,10 @@ def _same_addresses(alive: Iterable[NodeInfo]) -> Iterator[str]:
 def info(
     call: Call,
     figure: Annotated[
-        str, typer.Argument(metavar="[FIELD]", help="Print this one alone, for scripts: True or False for yes and no.")
+        str, typer.Argument(metavar="[FIELD]", help="Print only this field, for scripts. Booleans are True or False.")
     ] = "",
 ) -> None:
-    """Show what the agent, or with --server a server, knows of itself."""
+    """Show the status of the agent, or with --server of a server."""
     metrics = call.link.request(InfoRequest(), Info).figures
     if not figure:
         call.render.one(dict(sorted(metrics.items())))

@@ -37,18 +37,18 @@ if TYPE_CHECKING:
 _CONFIG = Path("/etc/coordd/server.toml")
 
 app = noun("Manage the servers of the cluster.")
-raft = noun("List, add and remove servers, choose the leader, and look into the log.")
+raft = noun("List, add and remove servers, transfer leadership, and inspect the Raft log.")
 app.add_typer(raft, name="raft")
 
 
 Name = Annotated[str, typer.Argument(help="The server's name.", autocompletion=completion.servers)]
-Force = Annotated[bool, typer.Option("--force", help="Also if the remaining servers could be no majority.")]
+Force = Annotated[bool, typer.Option("--force", help="Proceed even if the remaining servers might not form a quorum.")]
 
 
 @app.command("autopilot")
 @command
 def autopilot(call: Call) -> None:
-    """Show how the servers do, and what the cluster is about to do about them by itself, and why."""
+    """Show the health of the servers, and what autopilot is about to do and why."""
     health = call.link.request(HealthRequest(), ClusterHealth)
     if call.render.json:
         call.render.one(as_object(health))
@@ -74,12 +74,14 @@ def autopilot(call: Call) -> None:
 @command
 def history(
     call: Call,
-    switch: Annotated[str, typer.Argument(metavar="[on|off]", help="Begin to keep one, or drop it.")] = "",
+    switch: Annotated[str, typer.Argument(metavar="[on|off]", help="Enable or disable the history.")] = "",
     keep: Annotated[float | None, typer.Option(help="Seconds for which changes are kept.", min=0)] = None,
-    keep_mib: Annotated[int | None, typer.Option(help="Most MiB of keys and values in it.", min=1)] = None,
+    keep_mib: Annotated[
+        int | None, typer.Option(help="Maximum size of the history's keys and values, in MiB.", min=1)
+    ] = None,
 ) -> None:
-    """Show or set the history of keys, which `coordctl watch --changes` and etcd's API need. Without it writes are a little
-    faster."""
+    """Show or configure the key history, which `coordctl watch --changes` and etcd's API need. Writes are slightly
+    faster without it."""
     found = call.link.read(GetHistory(), HistoryInfo)
     if switch not in ("", "on", "off"):
         raise UsageError(f"{switch!r} is neither on nor off")
@@ -101,7 +103,7 @@ def history(
 @raft.command("bootstrap")
 @command
 def bootstrap(call: Call) -> None:
-    """Found the cluster, once, from the list of servers in the asked server's configuration file."""
+    """Bootstrap the cluster, once, from the servers listed in the contacted server's configuration file."""
     reply = call.link.request(BootstrapRequest(), Ok)
     call.render.done("the cluster is founded", index=reply.index)
 
@@ -146,12 +148,18 @@ def list_peers(call: Call) -> None:
 def add_peer(
     call: Call,
     name: Name,
-    raft_address: Annotated[str, typer.Option("--raft", metavar="ADDRESS", help="Where other servers reach it.")],
-    client_address: Annotated[str, typer.Option("--client", metavar="ADDRESS", help="Where clients reach it.")],
+    raft_address: Annotated[
+        str, typer.Option("--raft", metavar="ADDRESS", help="Its Raft address, for other servers.")
+    ],
+    client_address: Annotated[str, typer.Option("--client", metavar="ADDRESS", help="Its address for clients.")],
     public_key: Annotated[str, typer.Option("--public-key", metavar="KEY", help="Its public key.")],
-    learner: Annotated[bool, typer.Option("--learner", help="Let it never become a voter by itself.")] = False,
-    standby: Annotated[bool, typer.Option("--standby", help="Let it take the place of a voter that dies.")] = False,
-    replaces: Annotated[str, typer.Option(metavar="NAME", help="The server that goes when this one votes.")] = "",
+    learner: Annotated[
+        bool, typer.Option("--learner", help="Keep it a learner: never promote it automatically.")
+    ] = False,
+    standby: Annotated[
+        bool, typer.Option("--standby", help="Make it a standby, which replaces a voter that fails.")
+    ] = False,
+    replaces: Annotated[str, typer.Option(metavar="NAME", help="The server to remove once this one is a voter.")] = "",
     force: Force = False,
 ) -> None:
     """Add a server that was started with [join]. It becomes a voter when it has caught up."""
@@ -182,11 +190,13 @@ def remove_peer(
 def move_peer(
     call: Call,
     name: Name,
-    raft_address: Annotated[str, typer.Option("--raft", metavar="ADDRESS", help="Where other servers reach it.")] = "",
-    client_address: Annotated[str, typer.Option("--client", metavar="ADDRESS", help="Where clients reach it.")] = "",
+    raft_address: Annotated[
+        str, typer.Option("--raft", metavar="ADDRESS", help="Its Raft address, for other servers.")
+    ] = "",
+    client_address: Annotated[str, typer.Option("--client", metavar="ADDRESS", help="Its address for clients.")] = "",
     force: Force = False,
 ) -> None:
-    """Tell the cluster that a server has other addresses now. What is left out stays."""
+    """Change a server's addresses. An address that you omit is unchanged."""
     reply = call.link.request(MoveServerRequest(name, raft_address, client_address, force), Ok)
     call.render.done(f"the cluster knows the addresses of {name}", name=name, index=reply.index)
 
@@ -198,7 +208,7 @@ def change_key(
     name: Name,
     public_key: Annotated[str, typer.Option("--public-key", metavar="KEY", help="The public key of its new pair.")],
 ) -> None:
-    """Let a server start with another key pair. The old one is refused once the new one is in use."""
+    """Rotate a server's key pair. The old pair is rejected once the new one is in use."""
     reply = call.link.request(ChangeKeyRequest(name, public_key), Ok)
     done = f"{name} may be restarted with its new key pair"
     call.render.done(done, name=name, public_key=public_key, index=reply.index)
@@ -210,10 +220,10 @@ def transfer_leader(
     call: Call,
     name: Annotated[
         str,
-        typer.Argument(help="The server that is to lead; the best one if left out.", autocompletion=completion.servers),
+        typer.Argument(help="The new leader; by default the best candidate.", autocompletion=completion.servers),
     ] = "",
 ) -> None:
-    """Hand leadership over."""
+    """Transfer leadership to another server."""
     reply = call.link.request(TransferRequest(name), Ok)
     # The text begins with the new leader's id.
     leader = name or server_name(ServerId(reply.text.partition(" ")[0])) or "another server"
@@ -225,7 +235,7 @@ def transfer_leader(
 def log(
     call: Call,
     first: Annotated[int, typer.Option(min=0, help="Begin with this index; 0: show the newest.")] = 0,
-    count: Annotated[int, typer.Option(min=1, max=1000, help="How many entries.")] = 20,
+    count: Annotated[int, typer.Option(min=1, max=1000, help="Number of entries.")] = 20,
 ) -> None:
     """Show entries of a server's log."""
     records = call.link.request(LogRequest(first, count), LogTail).records
@@ -238,15 +248,21 @@ def log(
 def recover(
     call: Call,
     survivors: Annotated[
-        list[str] | None, typer.Argument(metavar="NAME/TERM/INDEX...", help="All servers whose disk is left.")
+        list[str] | None,
+        typer.Argument(metavar="NAME/TERM/INDEX...", help="All servers whose data directory survived."),
     ] = None,
-    config: Annotated[Path, typer.Option("--config", metavar="FILE", help="The stopped server's settings.")] = _CONFIG,
-    write: Annotated[bool, typer.Option("--write", help="Change this server, after a question.")] = False,
+    config: Annotated[
+        Path, typer.Option("--config", metavar="FILE", help="The stopped server's configuration file.")
+    ] = _CONFIG,
+    write: Annotated[
+        bool, typer.Option("--write", help="Apply the recovery to this server, after confirmation.")
+    ] = False,
 ) -> None:
-    """Get a cluster back whose majority is lost for good. Run it on the servers' own hosts, with the servers stopped.
+    """Recover a cluster that has permanently lost its quorum. Run it on each server's host, with the servers
+    stopped.
 
-    Without arguments it shows what this server has. With what it showed on each host that is left, it says which server is the
-    newest, what may be lost, and what to type where. Only --write changes anything.
+    Without arguments, the command shows this server's state. Given that output from every surviving host, it shows
+    which server is most up to date, what may be lost, and what to run on each host. Only --write changes anything.
     """
     from coordd.recovery import Survivor, found_anew, look, plan
 

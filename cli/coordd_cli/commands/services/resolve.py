@@ -36,9 +36,11 @@ def resolve(
     trace: Annotated[
         bool, typer.Option("--trace", help="Show each instance of the service, and why it is not in the answer.")
     ] = False,
-    dns_port: Annotated[int, typer.Option(min=0, max=65535, help="The agent's DNS port, if it is not found.")] = 0,
+    dns_port: Annotated[
+        int, typer.Option(min=0, max=65535, help="The agent's DNS address, if it is not detected automatically.")
+    ] = 0,
 ) -> None:
-    """Ask the agent's DNS. Exit code 3 if there is no such name or no such record."""
+    """Query the agent's DNS server. Exit code 3 if there is no such name or record."""
     from coordd.resolver import dns_query
 
     if record_type.upper() not in dns_query.record_types():

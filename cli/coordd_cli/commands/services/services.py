@@ -41,19 +41,19 @@ _DEFINITIONS = (".json", ".hcl", ".toml")
 """Endings of definition files, which `consul services register` takes in place of a name."""
 
 services = noun("Register and list services.")
-checks = noun("List checks, and report for TTL checks.")
+checks = noun("List health checks, and update TTL checks.")
 
 
-Note = Annotated[str, typer.Option(help="What people should read beside the status.")]
+Note = Annotated[str, typer.Option(help="A human-readable note to show with the status.")]
 CheckId = Annotated[str, typer.Argument(help="The check, such as service:web.", autocompletion=completion.checks)]
-Local = Annotated[bool, typer.Option("--local", help="Ask the agent for its own, not the catalog.")]
+Local = Annotated[bool, typer.Option("--local", help="List the agent's local entries instead of the catalog's.")]
 
 
 @services.command("register")
 @command
 @with_registration_options
 def register(call: Call, name: Annotated[str, typer.Argument(help="The service's name.")], **given: Any) -> None:
-    """Register a service of this host with its agent, in place of one with the same id."""
+    """Register a service with this host's agent, replacing any service with the same id."""
     if Path(name).suffix in _DEFINITIONS and is_file(Path(name)):
         raise UsageError(f"{name} is a file: put it into the agent's services_dir and type `coordctl reload`")
     (service, later), checks = described_service(name, given), registered_checks(given)
@@ -82,11 +82,11 @@ def maintenance(
     call: Call,
     state: Annotated[Literal["on", "off"], typer.Argument(help="on or off.")],
     id: Annotated[
-        str, typer.Argument(help="The service's id; all of this host if left out.", autocompletion=completion.instances)
+        str, typer.Argument(help="The service's id; the whole host by default.", autocompletion=completion.instances)
     ] = "",
     reason: Note = "",
 ) -> None:
-    """Keep a service of this host out of DNS while it goes on running."""
+    """Set maintenance mode, which removes a service of this host from DNS while it keeps running."""
     set_maintenance(call, id, reason if state == "on" else None)
 
 
@@ -162,17 +162,17 @@ def _local_row(one: RegisteredService) -> dict[str, Any]:
 @command
 def list_checks(
     call: Call,
-    node: Annotated[str, typer.Option(help="Only of this node.", autocompletion=completion.nodes)] = "",
-    service: Annotated[str, typer.Option(help="Only of this service.", autocompletion=completion.services)] = "",
+    node: Annotated[str, typer.Option(help="Only checks of this node.", autocompletion=completion.nodes)] = "",
+    service: Annotated[str, typer.Option(help="Only checks of this service.", autocompletion=completion.services)] = "",
     status: Annotated[
         str, typer.Option(help="Only passing, warning or critical ones.", autocompletion=completion.statuses)
     ] = "",
     local: Local = False,
 ) -> None:
-    """List checks with their newest results, and since when they have their status.
+    """List checks with their latest results and the time of their last status change.
 
-    A table shows the beginning of long results. The time is missing for a check whose status has not changed since all
-    servers have this version.
+    Long results are truncated in a table. The time is missing if the status has not changed since all servers were
+    upgraded to this version.
     """
     if status not in ("", *get_args(CheckStatus)):
         raise UsageError(f"--status {status}: a check is passing, warning or critical")
@@ -190,21 +190,21 @@ def list_checks(
 @checks.command("pass")
 @command
 def pass_(call: Call, check: CheckId, note: Note = "") -> None:
-    """Report that a TTL check passes."""
+    """Mark a TTL check as passing."""
     _report(call, check, "passing", note)
 
 
 @checks.command("warn")
 @command
 def warn(call: Call, check: CheckId, note: Note = "") -> None:
-    """Report that a TTL check warns."""
+    """Mark a TTL check as warning."""
     _report(call, check, "warning", note)
 
 
 @checks.command("fail")
 @command
 def fail(call: Call, check: CheckId, note: Note = "") -> None:
-    """Report that a TTL check is critical."""
+    """Mark a TTL check as critical."""
     _report(call, check, "critical", note)
 
 
