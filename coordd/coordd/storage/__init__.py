@@ -1,1 +1,1 @@
-"""What a server keeps on disk beside the state: the log, the high-water mark and snapshots."""
+"""A server's persistent data other than the state: the log, the high-water mark and snapshots."""

@@ -1,9 +1,8 @@
-"""Stores what a server has promised while its cluster is being founded, in `founding.json`.
+"""Persists a server's promises in the bootstrap protocol, in `founding.json`.
 
-The file is replaced before each answer that depends on it. It is separate from `identity.json`
-because older versions, which don't know it, must still be able to read that file. A record belongs
-to one identity of the data folder and is ignored under any other, for example after the cluster was
-founded anew (`coordd/recovery.py`).
+The file is replaced before each response that depends on it. It is separate from `identity.json` so
+that older versions can still read that file. A record belongs to one incarnation and is ignored
+under any other, for example after the cluster was bootstrapped again (`coordd/recovery.py`).
 """
 
 from pathlib import Path
@@ -22,14 +21,14 @@ _FILE = "founding.json"
 
 
 class BootstrapRecord(msgspec.Struct, frozen=True):
-    """What one server has promised and learned in the founding of its cluster."""
+    """One server's persistent state in the bootstrap protocol."""
 
     promised: Ballot = NO_BALLOT
     """The highest ballot that this server has promised to follow."""
     configuration: Configuration | None = None
-    """The founding configuration. Once it is set, the server acts on it and accepts no other."""
+    """The initial configuration. Once it is set, the server acts on it and accepts no other."""
     told: Ballot = NO_BALLOT
-    """The ballot under which other servers may be told that configuration."""
+    """The ballot under which that configuration may be sent to other servers."""
 
 
 class _File(msgspec.Struct, frozen=True):
@@ -39,8 +38,8 @@ class _File(msgspec.Struct, frozen=True):
 
 
 def read_bootstrap(directory: Path, server: ServerId) -> BootstrapRecord:
-    """Return what this server has promised, or an empty record if the file is missing or belongs to
-    another identity. Raises: DamagedError, StorageError."""
+    """Return this server's record, or an empty one if the file is missing or belongs to another
+    incarnation. Raises: DamagedError, StorageError."""
     path = directory / _FILE
     with storing(path):
         if not exists(path):

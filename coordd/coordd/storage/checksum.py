@@ -1,13 +1,12 @@
-"""The chained checksum of the log, with which a server notices damage and compares logs.
+"""The log's chained checksum ("chain"), used to detect corruption and to compare logs.
 
-The checksum of an entry covers the entry and the checksum of the entry before it, and so the whole
-log up to there:
+An entry's checksum covers the entry and the previous checksum, and thus the whole log up to that
+entry:
 
     chain(1) = crc(0, index 1, term, data)
     chain(2) = crc(chain(1), index 2, term, data)
 
-It depends on nothing but the entries. The logs of two servers are therefore equal up to an index if
-their chains are equal there.
+The chain depends only on the entries, so two logs match up to an index if their chains match there.
 """
 
 import struct
@@ -24,12 +23,13 @@ Row: TypeAlias = tuple[Index, Term, int, bytes, int]
 
 
 def chain_of(previous: int, index: Index, term: Term, data: bytes) -> int:
-    """Return the chain at `index`. `previous` is that of the entry before, 0 for the first one."""
+    """Return the chain at `index`. `previous` is the previous entry's chain, or 0 for the first
+    entry."""
     return crc32c(data, crc32c(_PLACE.pack(index, term), previous))
 
 
 def rows_of(piece: LogSlice, chain: int) -> Iterator[Row]:
-    """Yield the rows for these entries. `chain` is that of the entry before them."""
+    """Yield the rows for these entries. `chain` is the chain of the preceding entry."""
     for index, (term, data) in enumerate(zip(piece.terms(), piece.entries, strict=True), piece.first):
         chain = chain_of(chain, index, term, data)
         yield index, term, data[0], data, chain

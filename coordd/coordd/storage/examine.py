@@ -1,14 +1,13 @@
-"""Examines the files of a log before SQLite may change them.
+"""Verifies the log files before SQLite can modify them.
 
-A database that is opened for writing moves its write-ahead log (WAL) into the main file, and can
-shorten or delete it. If something is wrong, the WAL may be the only evidence. So the files are
-first read here, and a damaged log is refused with every file as it was found.
+Opening a database for writing checkpoints its write-ahead log (WAL), and may truncate or delete it.
+After corruption the WAL may be the only evidence. So the files are first verified here, and a
+corrupt log is rejected with every file unchanged.
 
-- After a clean stop there is no WAL. Then raft.db itself is read with `immutable=1`, so that
-  SQLite neither locks it nor creates anything beside it.
-- After a crash raft.db and its WAL are copied to the system's folder for temporary files.
-  SQLite recovers the copy, and the records of the journal are added to it. This costs reading
-  and writing the log once.
+- After a clean shutdown there is no WAL. raft.db is then read with `immutable=1`, so that SQLite
+  neither locks it nor creates files next to it.
+- After a crash, raft.db and its WAL are copied to the system's temporary directory. SQLite recovers
+  the copy, and the journal is replayed into it. This reads and writes the whole log once.
 """
 
 import errno
@@ -46,10 +45,12 @@ _TROUBLE_OF_THE_SYSTEM = (
 
 
 def examine(directory: Path, used: bool, tail_bytes: int) -> tuple[Mark, Verdict] | None:
-    """Read the log in `directory` without changing it. Returns the mark that vouches for the log, and
-    the verdict on it, or None if there is no log yet. A folder with an identity (`used`) must have
-    a log. `tail_bytes` limits how much of the log's end the verdict holds. Raises: DamagedError,
-    StorageError."""
+    """Verify the log in `directory` without modifying it. Return its high-water mark and the
+    verdict, or None if there is no log yet.
+
+    A directory with an identity (`used`) must have a log. `tail_bytes` limits the log tail in the
+    verdict. Raises: DamagedError, StorageError.
+    """
     database = directory / DATABASE
     mark = read_mark(directory / HIGH_WATER)
     with storing(database):
@@ -114,8 +115,8 @@ def _check_header(database: Path) -> int:
 def _judge_copy(
     directory: Path, names: tuple[str, ...], mark: Mark, records: Records, tail_bytes: int
 ) -> tuple[Mark, Verdict]:
-    with _directory_aside(directory) as aside:
-        copy = Path(aside) / DATABASE
+    with _directory_aside(directory) as temporary:
+        copy = Path(temporary) / DATABASE
         for name in names:
             try:
                 shutil.copyfile(directory / name, copy.with_name(name))
@@ -139,11 +140,11 @@ def _no_room(directory: Path, names: tuple[str, ...], error: CoorddError) -> Sto
 
 
 def _directory_aside(directory: Path) -> tempfile.TemporaryDirectory[str]:
-    """Create a temporary folder for the copy. One that a killed start has left is deleted: it is as
-    large as the log."""
+    """Create a temporary directory for the copy. Delete any left by a killed process, since each is
+    as large as the log."""
     with storing(directory):
-        found = directory.stat()
-    prefix = f"coordd-{found.st_dev}-{found.st_ino}-"
+        stat = directory.stat()
+    prefix = f"coordd-{stat.st_dev}-{stat.st_ino}-"
     for leftover in Path(tempfile.gettempdir()).glob(prefix + "*"):
         shutil.rmtree(leftover, ignore_errors=True)
     return tempfile.TemporaryDirectory(prefix=prefix)
@@ -152,8 +153,7 @@ def _directory_aside(directory: Path) -> tempfile.TemporaryDirectory[str]:
 def _judge_file(
     readable: Path, database: Path, options: str, mark: Mark, records: Records, tail_bytes: int
 ) -> tuple[Mark, Verdict]:
-    """Read and judge the file `readable`, which no other program writes. Errors name `database`
-    instead."""
+    """Verify the file `readable`, which no other program writes. Errors name `database` instead."""
     with storing(database):
         connection = connect(readable, options)
         try:

@@ -1,12 +1,10 @@
-"""Turns the errors of the operating system and of SQLite into those of `coordd.errors`. Every text
-names the path.
+"""Translates OS and SQLite errors into `coordd.errors`. Every message names the path.
 
     with storing(path):
         path.write_bytes(content)  # ENOSPC becomes DiskFullError, EACCES becomes StorageError, ...
 
-A full disk has an error of its own, because it is the only failure that may be waited out. A failed
-fsync is never repeated: the kernel may have dropped the pages that it could not write, and would
-report success the second time.
+A full disk has its own error, because it is the only retryable failure. A failed fsync is never
+retried: the kernel may have dropped the dirty pages, and would report success the second time.
 """
 
 import errno
@@ -18,7 +16,8 @@ from coordd.errors import CoorddError, DamagedError, DiskFullError, InUseError, 
 
 NO_SPACE = (errno.ENOSPC, errno.EDQUOT)
 RESTORE = "restore it, or, if other servers have the data, let this one join anew with an empty folder"
-"""What to do about a damaged file. The server may be the only one of its cluster, or the last one."""
+"""Advice for a corrupt file. It allows for this server being the only or the last one of its
+cluster."""
 _NO_SPACE_OF_SQLITE = ("SQLITE_FULL", "SQLITE_IOERR_SHMSIZE")
 """SQLite reports SHMSIZE if the disk has no room for the index of a write-ahead log."""
 
@@ -45,9 +44,12 @@ class storing:  # noqa: N801  # reads as a verb: with storing(path)
 
 
 def lacks_descriptor(error: BaseException) -> bool:
-    """Return whether an error means that too many files are open. Nothing was done then, and the
-    call may be repeated. SQLite only says that it can't open a file. If the file exists and belongs
-    to this user, the reason is a lack of descriptors."""
+    """Return whether the error means that file descriptors are exhausted. The call then had no
+    effect and may be retried.
+
+    SQLite only reports that it can't open a file. For an existing file owned by this user, that
+    implies descriptor exhaustion.
+    """
     cause = error.__cause__
     return getattr(cause, "errno", 0) in (errno.EMFILE, errno.ENFILE) or (
         getattr(cause, "sqlite_errorname", "") == "SQLITE_CANTOPEN"
@@ -55,8 +57,8 @@ def lacks_descriptor(error: BaseException) -> bool:
 
 
 def sync_file(descriptor: int, path: Path, data_only: bool = True) -> None:
-    """Make what was written to an open file durable. Raises: StorageError, also on a full disk,
-    because what was written may be lost."""
+    """Sync an open file. Raises: StorageError, even on a full disk, because written data may have
+    been lost."""
     try:
         (os.fdatasync if data_only else os.fsync)(descriptor)
     except OSError as error:

@@ -1,5 +1,4 @@
-"""Replaces small files atomically, syncs files, and keeps other users and processes out of the data
-folder."""
+"""File helpers: atomic replacement, syncing, and the permissions and lock of the data directory."""
 
 import ctypes
 import errno
@@ -22,7 +21,7 @@ _PIECE_BYTES = 1024 * 1024
 
 
 def prepare_directory(directory: Path) -> None:
-    """Create the data folder, or close it to other users. Raises: StorageError."""
+    """Create the data directory, or restrict it to its owner. Raises: StorageError."""
     with storing(directory):
         if not exists(directory):
             directory.mkdir(mode=DIRECTORY_MODE, parents=True)
@@ -39,9 +38,8 @@ def prepare_directory(directory: Path) -> None:
 
 
 def free_bytes(directory: Path) -> int:
-    """Return how many bytes this process may still write on the disk of a folder. A file system
-    that does not report its size counts as endless: an attempt to write shows whether there is
-    room. Raises: OSError."""
+    """Return the bytes available to this process on the directory's file system. One that reports
+    no size counts as unlimited, so only a write reveals that it is full. Raises: OSError."""
     disk = os.statvfs(directory)
     if disk.f_blocks == 0:
         return sys.maxsize
@@ -50,9 +48,8 @@ def free_bytes(directory: Path) -> int:
 
 @contextmanager
 def as_owner(directory: Path) -> Iterator[None]:
-    """Run a block as the owner of `directory` if this process runs as root. Operators repair a data
-    folder as root. The server runs as another user, who could not open files that belong to
-    root."""
+    """Run a block as the owner of `directory` if this process is root. Operators repair data
+    directories as root, but the server's user could not open files owned by root."""
     with storing(directory):
         owner = directory.stat()
     if os.geteuid() != 0 or owner.st_uid == 0:
@@ -69,14 +66,17 @@ def as_owner(directory: Path) -> Iterator[None]:
 
 
 def sync_directory(directory: Path) -> None:
-    """Make it durable that files in this folder were created, renamed or deleted."""
+    """Make file creations, renames and deletions in this directory durable."""
     sync_path(directory)
 
 
 def sync_path(path: Path) -> None:
-    """Sync the file or folder at `path`. Never call this for a file that SQLite has open. Closing
-    the descriptor drops all locks that this process has on the file. The error of a failed write is
-    also reported only once, and not to those who open the file later."""
+    """Sync the file or directory at `path`.
+
+    Never call this for a file that SQLite has open: closing the descriptor drops all of this
+    process's locks on the file. Also, a write error is reported only once, and not to descriptors
+    opened later.
+    """
     with storing(path):
         descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
@@ -86,10 +86,11 @@ def sync_path(path: Path) -> None:
 
 
 def start_writeback(path: Path) -> None:
-    """Ask the kernel to begin writing the cached part of a file, so that a later sync takes less
-    time. Nothing is durable after it, and an error is reported by the next fsync, as always (rule
-    8). Never call this for a database that SQLite has open: closing the descriptor would drop its
-    locks. Has an effect on Linux only."""
+    """Start writeback of a file's dirty pages, so that a later sync is faster. Linux only.
+
+    This makes nothing durable; errors are reported by the next fsync (rule 8). Never call this for
+    a database that SQLite has open: closing the descriptor would drop its locks.
+    """
     if sys.platform != "linux":
         return
     with suppress(OSError):
@@ -102,10 +103,13 @@ def start_writeback(path: Path) -> None:
 
 
 def drop_cached(path: Path) -> None:
-    """Sync a file, and make the kernel read it from the disk again. Files that are missing, or that
-    this user can't open, are skipped. After a failed write the cache may hold what the disk does
-    not. A later sync then reports no error, and on ext4 not even writing the same bytes again
-    helps. Parts that another program has mapped stay cached. Raises: StorageError."""
+    """Sync a file and evict it from the page cache, so that it is reread from disk. Missing and
+    inaccessible files are skipped.
+
+    After a failed write the cache may hold data that the disk does not. A later sync then reports
+    no error, and on ext4 even rewriting the same bytes does not help. Pages mapped by another
+    program stay cached. Raises: StorageError.
+    """
     with storing(path):
         try:
             descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
@@ -116,30 +120,30 @@ def drop_cached(path: Path) -> None:
             if sys.platform == "linux":
                 os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
                 with suppress(OSError):  # an unreadable part is reported when it is needed
-                    while os.read(descriptor, _PIECE_BYTES):  # in order, which is faster than SQLite
+                    while os.read(descriptor, _PIECE_BYTES):  # sequential prefetch is faster than SQLite's reads
                         pass
         finally:
             os.close(descriptor)
 
 
 def write_durably(path: Path, content: bytes) -> None:
-    """Replace a small file. After a crash either the old or the new content is there."""
-    aside = path.with_name(path.name + ".new")
+    """Atomically and durably replace a small file."""
+    temporary = path.with_name(path.name + ".new")
     with storing(path):
-        descriptor = os.open(aside, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, FILE_MODE)
+        descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, FILE_MODE)
         try:
             with os.fdopen(os.dup(descriptor), "wb") as file:
                 file.write(content)
-            sync_file(descriptor, aside, data_only=False)
+            sync_file(descriptor, temporary, data_only=False)
         finally:
             os.close(descriptor)
-        aside.rename(path)
+        temporary.rename(path)
     sync_directory(path.parent)
 
 
 class DirectoryLock:
-    """The lock of `directory`, taken by the constructor: an flock, which the kernel releases however
-    the process ends. Raises: InUseError, StorageError."""
+    """An flock on `directory`, acquired by the constructor. The kernel releases it however the
+    process exits. Raises: InUseError, StorageError."""
 
     def __init__(self, directory: Path) -> None:
         self._path = directory / "lock"
@@ -157,14 +161,14 @@ class DirectoryLock:
                 ) from error
 
     def release(self) -> None:
-        """Release the lock. Harmless when repeated."""
+        """Release the lock. Idempotent."""
         if self._descriptor >= 0:
             os.close(self._descriptor)
             self._descriptor = -1
 
     def undo(self) -> None:
-        """Release the lock, and delete its file if this process created it, to leave a refused
-        folder as it was."""
+        """Release the lock, and delete its file if this process created it, so that a rejected
+        directory is left unchanged."""
         if self._created and self._descriptor >= 0:
             self._path.unlink(missing_ok=True)
         self.release()

@@ -1,20 +1,19 @@
-"""The high-water mark: a small file that tells how far the log has been promised to others.
+"""The high-water mark: a small file that records how far the log may have been acknowledged.
 
-SQLite takes a damaged write-ahead log for the end of the log and reports nothing, so acknowledged
-entries could vanish unnoticed. The mark reveals that. With entries up to 100 acknowledged:
+SQLite silently treats corruption in its write-ahead log as the end of that log, so acked entries
+could vanish unnoticed. The mark detects this. With entries up to 100 acked:
 
 1. A transaction stores entry 101 in raft.db.
-2. The mark is raised to 101 and synced. Only now may the entry be acknowledged.
-3. After a crash raft.db ends at 90. The mark says 101, so the server knows that it has
-   forgotten entries.
+2. The mark is raised to 101 and synced. Only then may the entry be acked.
+3. After a crash raft.db ends at 90. The mark says 101, so the server knows it has lost entries.
 
-The mark is lowered before entries are replaced. What was promised since it was last written stands
-in the journal whose number it holds (`journal.py`).
+The mark is lowered before the log is truncated. Writes acked since the last update of the mark are
+in the journal whose id the mark holds (`journal.py`).
 
-The file has two slots of 512 bytes, at 0 and 4096, which are written in turns. A torn write thus
-leaves the other slot intact. Each slot holds a sequence number (the higher one counts), the mark,
-and a CRC-32C over both. A slot that names a journal begins with other letters: versions of coordd
-that know no journal take it for damaged, and refuse the folder.
+The file has two 512-byte slots, at offsets 0 and 4096. They are written alternately, so a torn
+write leaves one intact. Each slot holds a sequence number (the higher one wins), the mark, and a
+CRC-32C of both. A slot that names a journal has a different magic, so that versions of coordd
+without journal support treat it as corrupt and reject the directory.
 """
 
 import os
@@ -41,7 +40,8 @@ _MAX_VOTE_BYTES = _SLOT_BYTES - _HEAD.size - _END.size
 
 
 class Mark(msgspec.Struct, frozen=True):
-    """What a server has promised: the end of its log, with the chain there, and its term and vote."""
+    """What a server may have acked: its last entry, the chain at that entry, and its term and
+    vote."""
 
     last: Index = 0
     last_term: Term = 0
@@ -51,10 +51,10 @@ class Mark(msgspec.Struct, frozen=True):
     vote: ServerId | None = None
     boot: int = 0
     refilling: bool = False
-    """The log was found shorter than `last`, and a leader is sending the missing entries. Meanwhile
-    `chain` is meaningless."""
+    """Whether a resync is in progress: the log was found to end before `last`, and a leader is
+    resending the entries. Meanwhile `chain` is meaningless."""
     journal: int = 0
-    """Number of the journal that holds what was promised since (`journal.py`), or 0."""
+    """Id of the journal that holds the writes acked since this mark (`journal.py`), or 0."""
 
 
 def read_mark(path: Path) -> Mark | None:
@@ -71,24 +71,26 @@ def read_mark(path: Path) -> Mark | None:
 
 
 def read_certain_mark(path: Path) -> Mark | None:
-    """Return the mark, or None if it may not be the newest one because the other slot is damaged.
-    An empty second slot is valid only beside the very first mark. Beside any other one the disk
-    must have lost its content."""
+    """Return the mark, or None if it may be stale because the other slot is corrupt.
+
+    An empty second slot is valid only with the very first mark. Otherwise the disk must have lost
+    it.
+    """
     if read_mark(path) is None:
         return None
     with storing(path):
         content = path.read_bytes()[: _SLOT_DISTANCE + _SLOT_BYTES]
-    slots = [found for start in (0, _SLOT_DISTANCE) if (found := _unpack(content[start : start + _SLOT_BYTES]))]
+    slots = [unpacked for start in (0, _SLOT_DISTANCE) if (unpacked := _unpack(content[start : start + _SLOT_BYTES]))]
     sequence, mark = max(slots, key=lambda slot: slot[0])
-    whole = len(slots) == 2 or (sequence == 0 and not any(content[_SLOT_DISTANCE:]))
-    return mark if whole else None
+    intact = len(slots) == 2 or (sequence == 0 and not any(content[_SLOT_DISTANCE:]))
+    return mark if intact else None
 
 
 class HighWater:
     """The open file. `mark` is its present content. Only one thread may use it."""
 
     def __init__(self, path: Path) -> None:
-        """Open an existing file. Raises: StorageError, also if no slot is valid."""
+        """Open an existing file. Raises: StorageError, including when no slot is valid."""
         self.path = path
         self.syncs = 0
         with storing(path):
@@ -105,8 +107,8 @@ class HighWater:
         write_durably(path, _pack(0, mark).ljust(_SLOT_DISTANCE + _SLOT_BYTES, b"\0"))
 
     def write(self, mark: Mark) -> None:
-        """Replace the mark durably. Raises: DiskFullError (the old mark stays), StorageError (the
-        process must end)."""
+        """Replace the mark durably. Raises: DiskFullError (the old mark is kept), StorageError (the
+        process must exit)."""
         slot = _pack(self._sequence + 1, mark)
         with storing(self.path):
             written = os.pwrite(self._descriptor, slot, (self._sequence + 1) % 2 * _SLOT_DISTANCE)
@@ -118,8 +120,8 @@ class HighWater:
         self.mark = mark
 
     def owe(self, last_term: Term) -> None:
-        """Note that the log lacks promised entries of terms up to `last_term`. `write` stores
-        that."""
+        """Record in memory that the log lacks acked entries of terms up to `last_term`. `write`
+        persists it."""
         self.mark = msgspec.structs.replace(self.mark, refilling=True, last_term=last_term)
 
     def close(self) -> None:

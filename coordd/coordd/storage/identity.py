@@ -1,11 +1,11 @@
-"""Tells which server a data folder belongs to: `identity.json`, written at every start.
+"""The identity of the server that owns a data directory: `identity.json`, written at every boot.
 
-A server is identified by its name and its incarnation, a random number drawn when the folder is
-first used (rule 75). A server that starts with an emptied folder is therefore a new one, even if it
-has the old name.
+A server is identified by its name and its incarnation, a random id generated when the directory is
+first used (rule 75). A server that starts with a wiped directory is therefore a new server, even
+under the old name.
 
-The file is created last when a folder is set up. A folder that has it must also have a log and a
-mark.
+The file is created last when a directory is initialized, so a directory that has it must also have
+a log and a high-water mark.
 """
 
 import time
@@ -29,9 +29,9 @@ class Identity(msgspec.Struct, frozen=True):
 
     name: str
     incarnation: str
-    """32 hexadecimal digits, drawn when the folder was first used."""
+    """32 hex digits, generated when the directory was first used."""
     boot: int = 0
-    """Number of the last start. Each start has a higher one than the start before."""
+    """Id of the latest boot. It increases with every start."""
     cluster_id: str = ""
     """Empty until the server has become part of a cluster. Then it never changes."""
 
@@ -40,8 +40,8 @@ class Identity(msgspec.Struct, frozen=True):
         return make_server_id(self.name, self.incarnation)
 
     def joined(self, cluster_id: str) -> "Identity":
-        """Return this identity as a member of a cluster. Raises: StorageError if the folder belongs
-        to another cluster."""
+        """Return this identity with the cluster id set. Raises: StorageError if the directory
+        belongs to another cluster."""
         if self.cluster_id and self.cluster_id != cluster_id:
             raise StorageError(
                 f"the data folder of server {self.name} belongs to cluster {self.cluster_id}, not to {cluster_id}:"
@@ -57,13 +57,15 @@ class _Sealed(Identity, frozen=True, kw_only=True):
 
 
 _LATEST = 4_102_444_800_000
-"""The year 2100, in milliseconds. A wrong clock could otherwise use up all numbers."""
+"""The year 2100, in milliseconds. Without this cap a wrong clock could exhaust the boot ids."""
 
 
 def next_boot(last: int) -> int:
-    """Return the number of the next start: 1 for the first start, then the time in milliseconds. A
-    plain count would repeat itself in a folder that was restored from a backup. The leader would
-    then take the restored server for the one it knew (rule 111)."""
+    """Return the next boot id: 1 for the first boot, then the time in milliseconds.
+
+    A plain counter would repeat after the directory is restored from a backup, and the leader would
+    not notice the restart (rule 111).
+    """
     return max(last + 1, min(int(time.time() * 1000), _LATEST)) if last else 1
 
 
@@ -72,8 +74,8 @@ def new_identity(name: str) -> Identity:
 
 
 def read_identity(directory: Path, name: str) -> Identity | None:
-    """Return the identity in `directory`, or None if the folder was never used. Raises: StorageError
-    if the folder belongs to a server with another name, DamagedError if the file is damaged."""
+    """Return the identity in `directory`, or None if it was never used. Raises: StorageError if it
+    belongs to a server with another name, DamagedError if the file is corrupt."""
     path = directory / _FILE
     with storing(path):
         if not exists(path):
@@ -97,9 +99,9 @@ def write_identity(directory: Path, identity: Identity) -> None:
 
 
 def store_start(directory: Path, identity: Identity) -> None:
-    """Store the number of this start. If the disk is full, the number may be left out, because the
-    mark holds it too. The first start is different: a log that was used without an identity would
-    always be refused. Raises: DiskFullError, StorageError."""
+    """Persist the boot id. On a full disk this is skipped, because the mark holds the id too. The
+    first boot can't skip it: a used log without an identity would always be rejected. Raises:
+    DiskFullError, StorageError."""
     try:
         write_identity(directory, identity)
     except DiskFullError:

@@ -1,39 +1,37 @@
-"""The journal: a file of fixed size into which writes go first, because that costs only one sync.
+"""The journal: a preallocated file in front of raft.db that makes a write durable with one sync.
 
-A transaction in SQLite costs two: one for its growing write-ahead log, and one for the mark that
-vouches for it. So a group of writes first becomes one record of the journal, with the entries and
-the hard state. `JournaledLog` later moves many records into raft.db at once and begins the journal
-anew.
+A SQLite transaction costs two syncs: one for its write-ahead log, and one for the high-water mark.
+So each batch of writes first becomes one journal record, with the entries and the hard state.
+`JournaledLog` later flushes many records to raft.db at once and starts a new journal.
 
-Each record is written twice, once into each half of the file, and is acknowledged after one
-fdatasync of both. Records follow each other, each in blocks of its own. Each carries its place in
-the journal and the number of the journal, so that records of an earlier journal in the same file
-don't count. The number is random: no value that a client has written can be mistaken for a record.
-Both slots of the mark name the journal before its first record is written.
+Each record is written twice, once to each half of the file, and is acked after one fdatasync.
+Records are consecutive and block-aligned. Each carries its sequence number and the journal's id, so
+that records of an earlier journal in the same file are ignored. The id is random, so no client
+value can be mistaken for a record. Both slots of the mark name the journal before its first record
+is written.
 
-The second copy can't wait until after the answer, although it takes 4 % of a single client's writes.
-The newest record would then be on the disk once. If that block were damaged, the record would look
-like a torn one that was never acknowledged, and no later record would tell of it.
+The second copy costs 4 % of a single client's write rate, but can't be deferred until after the
+ack. The newest record would then exist only once. If its block were corrupted, it would look like a
+torn, unacked record, and no later record would reveal the loss.
 
-How acknowledged entries survive, or how their loss is noticed:
+How acked entries survive each failure, or how their loss is detected:
 
-- *Crash, torn write*: a record is acknowledged once both copies are synced, and its blocks are
-  not written again before the next journal begins. A torn record was never acknowledged, so it
-  does not matter whether it is found.
-- *One flipped bit, one lost block*: only one copy is hit, and the other one counts. If both
-  copies of a record are lost, but a later record is readable, that one tells what was promised.
-  The log then counts as one that forgot entries (`Recovered.forgot`).
-- *A damaged slot of the mark*: the other slot names the same journal.
-- *A damaged raft.db or WAL*: the records are only added to a log that has what the mark vouches
-  for. Any other log counts as one that forgot entries.
-- *Crash while entries are moved to raft.db*: the mark still names this journal, and its records
-  are stored again. The result is the same each time.
-- *A full disk*: the blocks are allocated already. File systems that need new ones anyway report
-  it before anything is promised.
-- *A failed write or sync*: the process ends (rule 8). The next start syncs the file and reads
-  it from the disk.
-- *The file is missing, or has another size*: the mark names a journal, so the folder is
-  refused.
+- *Crash, torn write*: a record is acked once both copies are synced, and its blocks are not
+  rewritten until the next journal starts. A torn record was never acked, so it may be kept or
+  dropped.
+- *One flipped bit, one lost block*: the other copy is used. If both copies are lost but a later
+  record is readable, that record shows what was acked, and the log is treated as having lost
+  entries (`Recovered.forgot`).
+- *A corrupt slot of the mark*: the other slot names the same journal.
+- *A corrupt raft.db or WAL*: records are replayed only into a log that reaches the mark. Any other
+  log is treated as having lost entries.
+- *Crash during a flush to raft.db*: the mark still names this journal, and replay is idempotent.
+- *A full disk*: the blocks are preallocated. File systems that need new blocks anyway fail before
+  anything is acked.
+- *A failed write or sync*: the process exits (rule 8). The next boot syncs the file and rereads it
+  from disk.
+- *The file is missing or has the wrong size*: the mark names a journal, so the directory is
+  rejected.
 """
 
 import os
@@ -54,21 +52,22 @@ from coordd.types import HardState, Index, LogSlice, Term
 
 JOURNAL = "journal"
 COPY_BYTES = 1024 * 1024
-"""Half of the file. Both copies of a record are at the same place of their half."""
+"""Half of the file. Both copies of a record have the same offset within their half."""
 _BLOCK_BYTES = 4096
-"""What a power failure may damage at once. So no two records share a block."""
+"""The unit that a power failure may corrupt, so no two records share a block."""
 _MAGIC = b"coordJN1"
 _HEAD = struct.Struct(">8sQII")
-"""Magic, number of the journal, place and size of the record. A CRC-32C of all follows."""
+"""Magic, journal id, and the record's sequence number and size. A CRC-32C of header and content
+follows."""
 _CRC = struct.Struct(">I")
 _HEAD_BYTES = _HEAD.size + _CRC.size
 
 
 class Record(msgspec.Struct, frozen=True, array_like=True):
-    """One group of writes."""
+    """One batch of writes."""
 
     last: Index
-    """The last index of the log after this group."""
+    """The last index of the log after this batch."""
     last_term: Term
     """Term of the entry at `last`."""
     hard_state: HardState
@@ -95,34 +94,34 @@ class Journal:
     """The open file. Only one thread may use it."""
 
     def __init__(self, path: Path) -> None:
-        """Open the file, or create it durably, filled with zeros: overwriting blocks is the
-        cheapest way to write. Raises: StorageError."""
+        """Open the file, or durably create it filled with zeros, since overwriting blocks is the
+        cheapest write. Raises: StorageError."""
         self.path = path
         self.syncs = 0
         self._number = self._count = 0
         self.used = 0
         """Bytes that records take in each half."""
         self.is_clean = True
-        """Whether nothing was written since the journal began. A record for which there was no
-        space may have left one copy."""
+        """Whether no write was attempted since the journal started. A write that hit a full disk
+        may have left one copy."""
         if not exists(path) or path.stat().st_size != 2 * COPY_BYTES:
             write_durably(path, bytes(2 * COPY_BYTES))
         with storing(path):
             self._descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
         if sys.platform == "linux":
-            # A file that was written or read in one piece is cached in large pages. The kernel goes through all of such a
-            # page for each record, which takes a third of the processor time of a write.
+            # A file written or read in one piece is cached in large folios. The kernel walks a
+            # whole folio for each record, which takes a third of a write's CPU time.
             with suppress(OSError):
                 os.posix_fadvise(self._descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
 
     def begin(self, number: int) -> None:
-        """Begin an empty journal with this number. The mark must name it already."""
+        """Start an empty journal with this id. The mark must already name it."""
         self._number = number
         self.used = self._count = 0
         self.is_clean = True
 
     def stop(self) -> None:
-        """Take no more records until the next `begin`, because the mark may already name the next
+        """Accept no records until the next `begin`, because the mark may already name another
         journal, or none."""
         self._number = 0
 
@@ -131,18 +130,18 @@ class Journal:
         return self._number != 0 and self.used + _HEAD_BYTES + len(content) <= COPY_BYTES
 
     def write(self, content: bytes) -> None:
-        """Write an encoded `Record` and sync it. Raises: DiskFullError (the record does not count),
-        StorageError (the process must end)."""
+        """Write an encoded `Record` and sync it. Raises: DiskFullError (the record is not written),
+        StorageError (the process must exit)."""
         head = _HEAD.pack(_MAGIC, self._number, self._count, len(content))
         record = head + _CRC.pack(crc32c(content, crc32c(head))) + content
         size = _in_blocks(len(record))
         record = record.ljust(size, b"\0")
         self.is_clean = False
         try:
-            for place in (self.used, COPY_BYTES + self.used):
-                written = os.pwrite(self._descriptor, record, place)
+            for offset in (self.used, COPY_BYTES + self.used):
+                written = os.pwrite(self._descriptor, record, offset)
                 while written < size:  # a full disk may take a part first, and then report the error
-                    written += os.pwrite(self._descriptor, record[written:], place + written)
+                    written += os.pwrite(self._descriptor, record[written:], offset + written)
         except OSError as error:
             raise of_system(error, self.path) from error
         sync_file(self._descriptor, self.path)
@@ -167,18 +166,19 @@ def read_journal(path: Path, mark: Mark) -> Records:
             f"{path} is {'damaged' if content else 'missing'}, and with it what this server has promised since entry"
             f" {mark.last}: {RESTORE}"
         )
-    found: list[Record] = []
-    place = 0
-    while (following := _at(content, place, mark)) and following[0] == len(found):
-        found.append(following[1])
-        place += following[2]
-    later = [each for start in range(place, COPY_BYTES, _BLOCK_BYTES) if (each := _at(content, start, mark))]
-    _, newest, _ = max(later, key=lambda each: each[0], default=(0, found[-1] if found else None, 0))
-    return Records(found, newest)
+    records: list[Record] = []
+    offset = 0
+    while (following := _at(content, offset, mark)) and following[0] == len(records):
+        records.append(following[1])
+        offset += following[2]
+    later = [each for start in range(offset, COPY_BYTES, _BLOCK_BYTES) if (each := _at(content, start, mark))]
+    _, newest, _ = max(later, key=lambda each: each[0], default=(0, records[-1] if records else None, 0))
+    return Records(records, newest)
 
 
 def _at(content: bytes, place: int, mark: Mark) -> tuple[int, Record, int] | None:
-    """Return number, content and size of the record at this place, if a copy is valid."""
+    """Return the sequence number, content and size of the record at this offset, or None if neither
+    copy is valid."""
     for start in (place, COPY_BYTES + place):
         head = content[start : start + _HEAD.size]
         if len(head) < _HEAD.size:

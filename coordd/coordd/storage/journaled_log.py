@@ -1,16 +1,16 @@
-"""Puts a journal in front of a `LogStore`, so that a group of writes costs one sync instead of two.
+"""Puts a journal in front of a `LogStore`, so that a batch of writes costs one sync instead of two.
 
     write(entries 1..3)   -> one record in the journal, synced
     write(entries 4..5)   -> another record
-    journal is half full  -> entries 1..5 go into raft.db in one transaction, and the journal begins anew
+    journal is half full  -> entries 1..5 are flushed to raft.db in one transaction; a new journal starts
 
-Entries that are not in raft.db yet are kept in memory (`Recent`), from where they are read. The
-class has the methods of `LogStore` that the writer thread needs, with the same promises: a write is
-durable when the method returns, and has had no effect after a DiskFullError.
+Unflushed entries are served from memory (`LogTail`). The class has the `LogStore` methods that the
+writer thread needs, with the same guarantees: a write is durable on return, and has no effect if it
+raises DiskFullError.
 
-Three kinds of writes go straight into raft.db, after everything before them: a group that is too
-large for the journal, one that replaces entries that raft.db has, and entries that a leader sends
-to a log that forgot them. So the records always continue the log that the mark vouches for.
+Three kinds of writes flush the journal and then bypass it: a batch too large for the journal, a
+batch that truncates entries in raft.db, and entries received during a resync. So the records always
+continue the log from the high-water mark.
 """
 
 import os
@@ -32,7 +32,7 @@ from coordd.types import Base, HardState, Index, LogSlice, LogWrite, Term
 _slice_of = attrgetter("slice")
 
 _FULL_BYTES = COPY_BYTES // 2
-"""From this size on the journal is emptied as soon as no write waits."""
+"""Above this size the journal is flushed as soon as no write is waiting."""
 _SCARCE = 8
 """No journal is created on a disk whose free space is less than this many times its size."""
 
@@ -45,7 +45,7 @@ class JournaledLog:
         self._full_bytes = full_bytes
         self._journal: Journal | None = None
         self._wanted = True
-        """Whether a journal should be opened or created when there is time."""
+        """Whether the next idle period should open or create a journal."""
         self._recent = Recent(store.last + 1)
         self._hard_state = HardState()
         """The hard state of the newest write."""
@@ -73,7 +73,7 @@ class JournaledLog:
             self._recent = Recent(self._store.last + 1)
 
     def _journaled(self, piece: LogSlice | None, hard_state: HardState) -> bool:
-        """Write a group into the journal. Returns False if the group must go into raft.db instead."""
+        """Write a batch to the journal. Return False if it must go to raft.db instead."""
         journal = self._journal
         if journal is None:
             return False
@@ -97,18 +97,21 @@ class JournaledLog:
         return self._recent.last_term or self._store.mark.last_term
 
     def _settle(self) -> None:
-        """Move what only the journal has into raft.db, and begin the journal anew. Raises:
-        DiskFullError. The journal then stays in use."""
+        """Flush the journal to raft.db and start a new one. Raises: DiskFullError; the current
+        journal then stays in use."""
         if self._journal and not self._journal.is_clean:
             if self._journal.used:
                 self._store_recent()
             self._begin(self._journal)
 
     def _store_recent(self) -> None:
-        """Store the entries and the hard state of the journal in raft.db. The records count until
-        the mark names another journal, or none. If the disk was too full for that the last time,
-        the mark already vouches for these entries. Then they must not be stored again, because that
-        would lower the mark, and one of its slots may name a journal that has none of them."""
+        """Store the journal's entries and hard state in raft.db. The records stay valid until the
+        mark names another journal, or none.
+
+        If a full disk prevented that switch last time, the mark already covers these entries. They
+        must not be stored again: that would lower the mark, and one of its slots may name a journal
+        without them.
+        """
         if self._recent.last_term is None or self._store.mark.last != self._recent.last:
             self._store.write([LogWrite(0, self._hard_state, self._recent.slice)])
 
@@ -150,7 +153,7 @@ class JournaledLog:
         *_, last = rows_of(self._recent.slice.part(self._recent.first, index), self._store.mark.chain)
         return last[-1]
 
-    # --- Upkeep and end -----------------------------------------------------------------------------------------------
+    # --- --- Maintenance and shutdown -------------------------------------------------------------------------------------
 
     @property
     def upkeep_due(self) -> bool:
@@ -158,8 +161,8 @@ class JournaledLog:
         return full or self._wanted or self._store.upkeep_due
 
     def upkeep(self) -> None:
-        """See `LogStore.upkeep`. Emptying a full journal comes last: the next write would do that
-        too, but nothing else limits the growth of the WAL."""
+        """See `LogStore.upkeep`. Flushing a full journal has the lowest priority: a later write
+        would flush it anyway, whereas nothing else bounds the WAL."""
         if self._wanted:
             self._wanted = False
             self._open_journal()
@@ -186,8 +189,8 @@ class JournaledLog:
         self._store.checkpoint()
 
     def close(self) -> None:
-        """Move everything into raft.db, and close the store as `LogStore.close` does. On a full
-        disk the entries stay in the journal."""
+        """Flush to raft.db, then close the store like `LogStore.close`. On a full disk the entries
+        stay in the journal."""
         try:
             with suppress(DiskFullError):
                 if self._journal:

@@ -1,4 +1,4 @@
-"""Measures how long the last few operations took, such as writes of the log."""
+"""Latency quantiles over a sliding window of operations, such as log writes."""
 
 import math
 from collections import deque
@@ -14,6 +14,6 @@ class Latency:
         self.add = self._seconds.append
 
     def quantile(self, share: float) -> float:
-        """Return the least duration that this share of the operations did not exceed, or 0."""
+        """Return the given quantile of the durations (nearest rank), or 0 if there are none."""
         ordered = sorted(self._seconds.copy())
         return ordered[max(0, math.ceil(share * len(ordered)) - 1)] if ordered else 0.0

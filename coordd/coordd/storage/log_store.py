@@ -1,24 +1,21 @@
-"""The log on disk: the database raft.db and its high-water mark, in a folder that only this process
-has open.
+"""The on-disk log: raft.db and its high-water mark, in a directory locked by this process.
 
-    store = LogStore.open(folder, "s1")
+    store = LogStore.open(directory, "s1")
     recovered = store.recover()        # hard state, newest entries and configurations, for the core
     store.write([LogWrite(...), ...])  # durable when the method returns
 
-Every method is synchronous, and its effects are durable when it returns. A write takes three steps,
-whose order matters:
+Every method is synchronous, and its effects are durable on return. A write has three ordered steps:
 
-1. If entries are to be replaced, the mark is lowered below them and synced.
+1. If the write truncates the log, the mark is lowered to the truncation point and synced.
 2. One SQLite transaction stores entries and hard state together (rule 3), with one fdatasync of
    the WAL.
-3. The mark is raised to the new end of the log and synced. Only then may anything be
-   acknowledged.
+3. The mark is raised to the new end of the log and synced. Only then may the write be acked.
 
-After a DiskFullError nothing was promised, and the same call works once there is space. After any
-other StorageError the process must end without trying again (rule 8), and `abandon` leaves the
-files alone.
+After a DiskFullError nothing may be acked, and the call can be retried once there is space. After
+any other StorageError the process must exit without retrying (rule 8); `abandon` leaves the files
+untouched.
 
-The store has one connection, which only one thread at a time may use.
+The store has one connection, and only one thread may use it at a time.
 """
 
 import struct
@@ -57,16 +54,16 @@ _TAIL_BYTES = 16 * 1024 * 1024
 _WAL_LIMIT_BYTES = 16 * 1024 * 1024
 """A checkpoint is due when about this much was written since the last one."""
 _TRIM_ENTRIES = 512
-"""Entries that one portion of a compaction deletes."""
+"""Entries deleted per compaction batch."""
 _PAGES_OF_A_WRITE = 4
-"""Upper bound of the pages that a transaction changes beside its entries."""
+"""Upper bound on the pages that a transaction changes in addition to its entries."""
 _BYTES_OF_A_ROW = 40
 _PAGE_BYTES = 4096
 _MIB = 1024 * 1024
 
 
 class LogStore:
-    """An open log, created by `open`. `fdatasyncs` tells how often it has waited for the disk."""
+    """An open log, created by `open`. `fdatasyncs` counts its syncs."""
 
     def __init__(
         self, directory: Path, lock: DirectoryLock, identity: Identity, verdict: Verdict, wal_limit: int
@@ -106,29 +103,31 @@ class LogStore:
         wal_limit: int = _WAL_LIMIT_BYTES,
         approve: Callable[[Identity, Recovered], None] = lambda identity, recovered: None,
     ) -> "LogStore":
-        """Open the log of server `name`, or begin a new one in an empty or missing folder.
-        `approve` gets what was found, before anything is changed, and may refuse it by raising an
-        exception. Raises: DamagedError, InUseError, StorageError, each naming the path. No file has
-        changed then."""
+        """Open the log of server `name`, or create one in an empty or missing directory.
+
+        `approve` is called with the recovered data before anything is modified, and may reject it
+        by raising. Raises: DamagedError, InUseError, StorageError, each naming the path. No file
+        has changed in that case.
+        """
         vacuum.require_version()
         prepare_directory(directory)
         lock = DirectoryLock(directory)
         try:
             read_anew(directory)
             identity = read_identity(directory, name)
-            found = look(directory, identity is not None, tail_bytes)
-            if identity is not None and found is not None:
-                approve(identity, found[1].recovered)
+            examined = look(directory, identity is not None, tail_bytes)
+            if identity is not None and examined is not None:
+                approve(identity, examined[1].recovered)
         except BaseException:
             lock.undo()
             raise
         try:
-            if found is None:
+            if examined is None:
                 create(directory)
-                found = examine(directory, False, tail_bytes)
-            if found is None:
+                examined = examine(directory, False, tail_bytes)
+            if examined is None:
                 raise StorageError(f"{directory / DATABASE} vanished as soon as it was made")
-            mark, verdict = found
+            mark, verdict = examined
             prepare(directory, verdict)
             identity = identity or new_identity(name)
             identity = msgspec.structs.replace(identity, boot=next_boot(max(identity.boot, mark.boot)))
@@ -160,8 +159,8 @@ class LogStore:
         return self._high_water.mark
 
     def recover(self) -> Recovered:
-        """Return what `open` has found and verified. May be called only once, because the result
-        holds a large part of the log in memory."""
+        """Return the data that `open` recovered. May be called only once, because the result holds
+        much of the log in memory."""
         recovered, self._recovered = self._recovered, None
         invariant(recovered is not None, "recover was called a second time")
         assert recovered is not None
@@ -216,7 +215,8 @@ class LogStore:
         self._unsaved_bytes += sum(len(row[3]) for row in rows) + _BYTES_OF_A_ROW * len(rows)
 
     def install(self, base: Base) -> None:
-        """Delete all entries and let the log begin behind `base`, that of a received snapshot."""
+        """Delete all entries and restart the log after `base`, the position of a received
+        snapshot."""
         with self._promising_no_more_than(base.index - 1), self._transaction():
             self._connection.execute("DELETE FROM entries")
             store_base(self._connection, base)
@@ -228,9 +228,9 @@ class LogStore:
 
     @contextmanager
     def _promising_no_more_than(self, last: Index) -> Iterator[None]:
-        """Lower the mark to `last` before the entries behind it are replaced. If the disk is full,
-        restore it, because the log has not changed then. While a leader is sending entries that the
-        disk has lost, the mark stays as it is: it still tells how many were promised."""
+        """Lower the mark to `last` before later entries are truncated, and restore it if a full
+        disk leaves the log unchanged. During a resync the mark is not lowered, since it records
+        what was acked."""
         mark = self._high_water.mark
         if not mark.refilling and mark.last > last:
             term, chain = self._place(last) if last >= self._base.index else (0, 0)
@@ -244,15 +244,14 @@ class LogStore:
             raise
 
     def _raise_mark(self) -> None:
-        """Let the mark vouch for the present end of the log. If the log has lost promised entries,
-        the mark goes on naming them until it reaches that far again
-        (`Replica.lacks_acknowledged_entries`)."""
+        """Raise the mark to the end of the log. During a resync the mark keeps the acked position
+        until the log reaches it again (`Replica.lacks_acknowledged_entries`)."""
         mark = self._high_water.mark
-        owing = mark.refilling and (self._last_term, self.last) < (mark.last_term, mark.last)
+        resyncing = mark.refilling and (self._last_term, self.last) < (mark.last_term, mark.last)
         hard, boot = self._hard_state, self.identity.boot
-        kept = Mark(self.last, self._last_term, self._chain, hard.term, hard.vote, boot, journal=mark.journal)
-        owed = msgspec.structs.replace(kept, last=mark.last, last_term=mark.last_term, chain=0, refilling=True)
-        self._high_water.write(owed if owing else kept)
+        current = Mark(self.last, self._last_term, self._chain, hard.term, hard.vote, boot, journal=mark.journal)
+        acked = msgspec.structs.replace(current, last=mark.last, last_term=mark.last_term, chain=0, refilling=True)
+        self._high_water.write(acked if resyncing else current)
 
     def name_journal(self, number: int) -> None:
         """Write the number of a journal, or 0, into both slots of the mark. Raises: DiskFullError,
@@ -309,8 +308,8 @@ class LogStore:
         return rows[-1][1], self._verified(before, *rows[-1])
 
     def _verified(self, before: object, index: Index, term: Term, data: bytes, stored: int) -> int:
-        """Return the chain at an entry that was just read. After damage its values may have
-        unexpected types. Raises: DamagedError if the chain is not the stored one."""
+        """Verify and return the chain of an entry just read. A corrupt row may hold values of any
+        type. Raises: DamagedError on a mismatch."""
         with suppress(TypeError, ValueError, struct.error):
             if chain_of(before, index, term, data) == stored:  # type: ignore[arg-type]  # see above
                 return stored
@@ -319,7 +318,7 @@ class LogStore:
     def _missing(self, index: Index) -> DamagedError:
         return DamagedError(f"{self._path} is damaged (entry {index} is missing)")
 
-    # --- Dropping the beginning, and upkeep ---------------------------------------------------------------------------
+    # --- --- Compaction and maintenance -----------------------------------------------------------------------------------
 
     def compact(self, base: Base) -> Base:
         """Set the base and delete all entries up to it at once. See `set_base`."""
@@ -329,9 +328,8 @@ class LogStore:
         return completed
 
     def set_base(self, base: Base) -> Base:
-        """Let the log begin behind `base.index`, durably. `upkeep` deletes the entries up to there.
-        If the caller gives term and chain, they must agree with the log. Returns the complete
-        base."""
+        """Durably compact the log up to `base.index`; `upkeep` deletes the rows later. Return the
+        base with term and chain filled in. If the caller supplies them, they must match the log."""
         invariant(self._base.index <= base.index <= self.last, "a base outside the log", base=base, last=self.last)
         term, chain = self._place(base.index)
         invariant(base.term in (0, term) and base.chain in (0, chain), "a base of another history", base=base)
@@ -346,7 +344,7 @@ class LogStore:
         return self._unsaved_bytes >= self._wal_limit or self._stored_first <= self._base.index
 
     def upkeep(self) -> None:
-        """Do a short piece of work that is due: a checkpoint, or one portion of a compaction."""
+        """Do one short maintenance task: a checkpoint, or one compaction batch."""
         if self._unsaved_bytes >= self._wal_limit:
             self.checkpoint()
         elif self._stored_first <= self._base.index:
@@ -355,9 +353,12 @@ class LogStore:
                 vacuum.give_back(self._connection, self._path, self.checkpoint)
 
     def checkpoint(self, mode: str = "RESTART") -> None:
-        """Move the content of the WAL into raft.db. The WAL file is kept: overwriting it is cheaper
-        than growing a new one. Raises: DiskFullError if raft.db has no room to grow. This is
-        checked before, as an attempt would use up all free space and then fail."""
+        """Checkpoint the WAL into raft.db. The WAL file is kept, since overwriting it is cheaper
+        than growing a new one.
+
+        Raises: DiskFullError if raft.db can't grow. This is checked first, because an attempt would
+        consume all free space and then fail.
+        """
         with storing(self._path):
             lacking = self._growth() - free_bytes(self._directory)
             if lacking > 0:
@@ -376,8 +377,8 @@ class LogStore:
         return max(0, int(pages * page_bytes) - self._path.stat().st_size)
 
     def _trim(self) -> None:
-        """Delete one portion of the entries up to the base. This is not synced: if a crash brings
-        entries back, they are deleted again."""
+        """Delete one batch of compacted entries. This is not synced: entries that reappear after a
+        crash are deleted again."""
         stop = min(self._base.index, self._stored_first + _TRIM_ENTRIES - 1)
         with storing(self._path):
             self._connection.execute("PRAGMA synchronous=NORMAL")
@@ -389,7 +390,7 @@ class LogStore:
                 self._connection.execute("PRAGMA synchronous=FULL")
         self._stored_first = stop + 1
 
-    # --- Beginning and end --------------------------------------------------------------------------------------------
+    # --- --- Startup and shutdown -----------------------------------------------------------------------------------------
 
     def _take_over(self, verdict: Verdict) -> Index:
         """Bring the files into the state that the verdict describes. Returns the index of the first
@@ -420,8 +421,8 @@ class LogStore:
         return first if first is not None else self._base.index + 1
 
     def close(self) -> None:
-        """Store what waits in memory, move it into raft.db, and release the folder, even on
-        failure."""
+        """Persist the hard state, checkpoint, and unlock the directory. The lock is released even
+        on failure."""
         try:
             with suppress(DiskFullError):
                 if self._hard_state != self._stored_hard_state:
@@ -438,7 +439,8 @@ class LogStore:
             self._lock.release()
 
     def abandon(self) -> None:
-        """Release the folder after an error. Closing the connection would try a last checkpoint."""
+        """Unlock the directory after an error. The connection stays open, because closing it would
+        attempt a checkpoint."""
         _abandoned.append(self._connection)
         self._high_water.close()
         self._lock.release()
@@ -459,4 +461,4 @@ class LogStore:
 
 
 _abandoned: list[object] = []
-"""Connections that must not be closed. References are kept here until the process ends."""
+"""Connections that must never be closed, kept referenced until the process exits."""

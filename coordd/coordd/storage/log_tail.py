@@ -1,4 +1,4 @@
-"""Holds the end of the log in memory: the entries that are in the journal, but not in raft.db yet."""
+"""The in-memory log tail: entries that are in the journal but not yet in raft.db."""
 
 from collections.abc import Sequence
 
@@ -25,7 +25,8 @@ class Recent:
         return LogSlice(self.first, self._entries, tuple(self._runs))
 
     def put(self, piece: LogSlice) -> None:
-        """Append entries. They replace those at the same or later indexes, even before `first`."""
+        """Append entries, first truncating any at the same or later indexes. They may start before
+        `first`."""
         if piece.first > self.last + 1:
             invariant(False, "entries that do not continue the log", first=piece.first, last=self.last)
         if piece.first < self.first:
@@ -56,12 +57,12 @@ class Recent:
 
 
 def joined(pieces: Sequence[LogSlice | None], last: Index) -> LogSlice | None:
-    """Join consecutive writes to a log that ends at `last`. Where entries replace each other, only
-    the newest ones are kept. Returns None if there are no entries."""
+    """Merge consecutive writes to a log that ends at `last`; later writes overwrite earlier ones.
+    Return None if there are no entries."""
     if len(pieces) == 1 and (only := pieces[0]) and only.entries and only.first <= last + 1:
         return only
-    together = Recent(last + 1)
+    merged = Recent(last + 1)
     for piece in pieces:
         if piece and piece.entries:
-            together.put(piece)
-    return together.slice if together.last_term is not None else None
+            merged.put(piece)
+    return merged.slice if merged.last_term is not None else None

@@ -1,8 +1,8 @@
-"""Creates the files of a log, and takes existing ones into use.
+"""Creates and opens the log files.
 
-`LogStore.open` calls these functions in order: `read_anew`, `look` (which calls `examine`),
-`create` for a new folder, `prepare` and `open_database`. The first two don't change the log, so a
-damaged one is refused as it was found.
+`LogStore.open` calls these functions in order: `drop_caches`, `examine_with_advice`, `create` for a
+new directory, `prepare` and `open_database`. The first two don't modify the log, so a corrupt log
+is rejected unchanged.
 """
 
 import os
@@ -26,14 +26,16 @@ _WANTED_MODE = "WAL"
 _INDEX_HEADERS = 96
 """Size of both headers of a WAL index, in bytes."""
 _MAX_KEPT_WALS = 3
-"""How many damaged WALs are kept as evidence. The first ones tell most."""
+"""How many corrupt WALs are kept as evidence. The earliest ones are the most informative."""
 
 
 def read_anew(directory: Path) -> None:
-    """Make sure that log and state are read from the disk, and not from the kernel's cache. After a
-    failed write the cache may hold what the disk does not (rule 8). The server must find what it
-    would find after a reboot. After a kill, or in a copied folder, much may never have been synced.
-    Raises: StorageError."""
+    """Sync log and state and evict them from the page cache, so that the server sees what it would
+    see after a reboot.
+
+    After a failed write the cache may hold data that the disk does not (rule 8). After a kill, or
+    in a copied directory, much may never have been synced. Raises: StorageError.
+    """
     for pattern in (HIGH_WATER, JOURNAL, DATABASE, WAL, "state-*.db", "state-*.db-wal"):
         for path in directory.glob(pattern):
             drop_cached(path)
@@ -42,17 +44,20 @@ def read_anew(directory: Path) -> None:
 
 
 def _forget_index(path: Path) -> None:
-    """Make the index of a state's WAL invalid, so that SQLite builds it anew. Another program that
-    reads the state, such as an operator's shell, keeps the old index alive, although the end of the
-    WAL may be gone now. SQLite rebuilds an index if both copies of its header are void
-    (https://www.sqlite.org/walformat.html)."""
+    """Invalidate the WAL index of a state file, so that SQLite rebuilds it.
+
+    Another reader, such as an operator's shell, keeps the old index alive although the end of the
+    WAL may be gone. SQLite rebuilds an index if both copies of its header are invalid
+    (https://www.sqlite.org/walformat.html).
+    """
     with storing(path), suppress(FileNotFoundError), path.open("r+b", buffering=0) as file:
         if len(file.read(_INDEX_HEADERS)) == _INDEX_HEADERS:
             os.pwrite(file.fileno(), bytes(_INDEX_HEADERS), 0)
 
 
 def look(directory: Path, used: bool, tail_bytes: int) -> tuple[Mark, Verdict] | None:
-    """Call `examine`, and add to the error of a damaged log that `--refill` can help, if it can."""
+    """Call `examine`. If the log is corrupt and `--resync` can repair it, add that advice to the
+    error."""
     try:
         return examine(directory, used, tail_bytes)
     except DamagedError as error:
@@ -63,23 +68,23 @@ def look(directory: Path, used: bool, tail_bytes: int) -> tuple[Mark, Verdict] |
 
 
 def create(directory: Path) -> None:
-    """Create an empty raft.db durably. The file gets its name only when it is complete."""
-    aside = directory / (DATABASE + ".new")
+    """Create an empty raft.db atomically and durably."""
+    temporary = directory / (DATABASE + ".new")
     for leftover in directory.glob(DATABASE + ".new*"):
         leftover.unlink()
-    with storing(aside):
-        aside.touch(FILE_MODE)
-        connection = connect(aside, "mode=rw")
+    with storing(temporary):
+        temporary.touch(FILE_MODE)
+        connection = connect(temporary, "mode=rw")
         try:
-            _require_wal(connection, aside)
+            _require_wal(connection, temporary)
             connection.executescript(SCHEMA)
             store_hard_state(connection, HardState())
             store_base(connection, Base())
             connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")  # closing does this too, but hides errors
         finally:
             connection.close()
-        sync_path(aside)
-        aside.rename(directory / DATABASE)
+        sync_path(temporary)
+        temporary.rename(directory / DATABASE)
     sync_directory(directory)
 
 
@@ -136,4 +141,4 @@ def _keep_evidence(wal: Path) -> None:
                 shutil.copyfile(wal, free)
                 free.chmod(FILE_MODE)
         except DiskFullError:
-            free.unlink(missing_ok=True)  # a partial copy tells little, and the log needs the space
+            free.unlink(missing_ok=True)  # a partial copy is of little use, and the log needs the space

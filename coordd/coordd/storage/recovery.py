@@ -1,14 +1,13 @@
-"""Reads and verifies a whole log, and compares it with the high-water mark.
+"""Verifies a whole log and compares it with the high-water mark.
 
-The functions only read from a connection. `examine.py` opens it, and `log_store.py` acts on the
+These functions only read. `examine.py` opens the connection, and `log_store.py` acts on the
 verdict. There are four outcomes:
 
-- An entry has a wrong chain, kind or index, or a single row has a wrong checksum: DamagedError.
-- The log ends before the mark, or has other entries there: the disk has lost entries that may
-  have been acknowledged (`Recovered.forgot`). Until a leader has sent them again, the core does
-  not count this server for commits. It votes only for servers that have everything it had
-  promised.
-- Term or vote are older than those of the mark: the mark's are used.
+- An entry has a wrong chain, kind or index, or a singleton row has a wrong checksum: DamagedError.
+- The log ends before the mark, or differs at the mark: the disk has lost entries that may have been
+  acked (`Recovered.forgot`). Until a leader has resynced it, this server does not count towards
+  commits, and votes only for servers that have everything it had acked.
+- The stored term or vote is older than the mark's: the mark's values are used.
 - Otherwise the log is complete.
 """
 
@@ -34,13 +33,13 @@ class Recovered(msgspec.Struct, frozen=True):
     hard_state: HardState
     base: Base
     tail: LogSlice
-    """The newest entries, up to the last one of the log. They fit into a given number of bytes, but
-    always include all entries behind the commit index."""
+    """The newest entries, up to the end of the log. They are limited in bytes, but always include
+    all entries after the commit index."""
     tail_previous_term: Term
     earlier_runs: tuple[TermRun, ...]
     """Terms of the entries between the base and the tail, as runs."""
     configurations: tuple[tuple[Index, Configuration], ...]
-    """Every configuration behind the base, with the index of its entry."""
+    """Every configuration after the base, with the index of its entry."""
     promised: Index
     """Entries up to this index may have been acknowledged."""
     promised_term: Term
@@ -55,8 +54,8 @@ class Recovered(msgspec.Struct, frozen=True):
     def forgot(self) -> bool:
         """Return whether the disk has lost entries that may have been acknowledged. See
         `raft.replica.Replica.lacks_acknowledged_entries`."""
-        owing = (self.last_term, self.tail.last) < (self.promised_term, self.promised)
-        return owing and self.base.index < self.promised
+        behind_mark = (self.last_term, self.tail.last) < (self.promised_term, self.promised)
+        return behind_mark and self.base.index < self.promised
 
     @property
     def newest_configuration(self) -> Configuration | None:
@@ -68,7 +67,7 @@ class Verdict(msgspec.Struct, frozen=True):
     chain: int
     """The chain at `recovered.tail.last`."""
     stored_last: Index
-    """Index of the last entry in the file. Those behind `recovered.tail.last` must be deleted."""
+    """Index of the last entry in the file. Entries after `recovered.tail.last` must be deleted."""
     stored_hard_state: HardState
     """The hard state in the file, without regard to the mark."""
 
@@ -87,7 +86,7 @@ class _Scan(msgspec.Struct):
 
 
 def judge(connection: sqlite3.Connection, path: Path, mark: Mark, tail_bytes: int) -> Verdict:
-    """Read and verify the whole log. `path` is used in the texts of errors. Raises: DamagedError,
+    """Read and verify the whole log. `path` is for error messages. Raises: DamagedError,
     sqlite3.Error."""
     _check_pages(connection, path)
     stored = read_hard_state(connection, path)
@@ -100,7 +99,8 @@ def judge(connection: sqlite3.Connection, path: Path, mark: Mark, tail_bytes: in
         raise DamagedError(f"{path} is damaged (its base is not the one that the high_water file beside it marks)")
     promised_term = mark.last_term
     if other_history or (not mark.refilling and stored_last < mark.last):
-        # The entries here may have a newer term than the marked one, although that had replaced them.
+        # The stored entries may have a newer term than the marked entry, even though it replaced
+        # them.
         promised_term = max(promised_term, scan.tail[-1][0] if scan.tail else base.term)
     if other_history:
         scan = _scan(connection, path, base, mark, tail_bytes, hard_state.commit, last=mark.last - 1)
@@ -127,19 +127,19 @@ def judge(connection: sqlite3.Connection, path: Path, mark: Mark, tail_bytes: in
 def term_runs(first: Index, terms: Iterable[Term]) -> tuple[TermRun, ...]:
     """Return the terms of the entries from `first` on, as runs."""
     listed = list(terms)
-    starts = [first + place for place, (one, two) in enumerate(pairwise(listed), start=1) if one != two]
+    starts = [first + offset for offset, (previous, term) in enumerate(pairwise(listed), start=1) if previous != term]
     return tuple((index, listed[index - first]) for index in ([first, *starts] if listed else []))
 
 
 def _check_pages(connection: sqlite3.Connection, path: Path) -> None:
-    """Verify the structure of the file. A damaged list of free pages would overwrite used ones."""
+    """Verify the file's structure. A corrupt freelist would cause live pages to be overwritten."""
     problem = connection.execute("PRAGMA quick_check(1)").fetchone()[0]
     if problem != "ok":
         raise DamagedError(f"{path} is damaged ({problem.splitlines()[0]})")
 
 
 def _newer(stored: HardState, mark: Mark, path: Path) -> HardState:
-    """Return the newer term and vote. A promised vote holds even if the database has lost it."""
+    """Return the newer term and vote. A vote in the mark holds even if the database has lost it."""
     if mark.term > stored.term:
         return HardState(mark.term, mark.vote, stored.commit)
     if mark.term == stored.term and mark.vote is not None and mark.vote != stored.vote:
@@ -160,8 +160,8 @@ def _scan(
     commit: Index,
     last: Index | None = None,
 ) -> _Scan:
-    """Verify the entries behind the base, up to `last` if given. The tail keeps all entries that
-    are not known to be committed."""
+    """Verify the entries after the base, up to `last` if given. The tail keeps all entries not
+    known to be committed."""
     scan = _Scan(base.index, base.chain, deque(), 0, base.term, [], [], None)
     if mark.last == base.index:
         scan.chain_at_mark = base.chain
@@ -179,11 +179,11 @@ def _scan(
         scan.tail.append((term, data))
         scan.tail_bytes += len(data)
         while scan.tail_bytes > tail_bytes and len(scan.tail) > 1 and index - len(scan.tail) + 1 <= commit:
-            place = index - len(scan.tail) + 1
+            dropped_index = index - len(scan.tail) + 1
             scan.tail_previous_term, dropped = scan.tail.popleft()
             scan.tail_bytes -= len(dropped)
             if not scan.earlier_runs or scan.earlier_runs[-1][1] != scan.tail_previous_term:
-                scan.earlier_runs.append((place, scan.tail_previous_term))
+                scan.earlier_runs.append((dropped_index, scan.tail_previous_term))
     return scan
 
 

@@ -1,4 +1,4 @@
-"""Stores the records of the journal in raft.db, or in copies that are to be read."""
+"""Replays the journal into raft.db, or into a copy of it."""
 
 import sqlite3
 from contextlib import closing
@@ -15,30 +15,32 @@ from coordd.storage.log_tail import joined
 from coordd.types import Base, Index, LogSlice
 
 _UNKNOWN = -1
-"""Stands for the chain of an entry that is missing. No entry has this chain."""
+"""Sentinel for the chain of a missing entry. No real chain has this value."""
 
 
 def replay(connection: sqlite3.Connection, path: Path, mark: Mark, records: Records) -> Mark:
-    """Store the records within a transaction of the caller, and return the mark that vouches for
-    all of them. A log that ends before what `mark` vouches for stays as it is, and the returned
-    mark shows that it has lost entries. Replaying the same records again gives the same log.
-    Raises: DamagedError, sqlite3.Error."""
+    """Replay the records in the caller's transaction, and return a mark that covers all of them.
+    Idempotent.
+
+    A log that does not reach `mark` is left unchanged, and the returned mark shows that it has lost
+    entries. Raises: DamagedError, sqlite3.Error.
+    """
     newest = records.newest
     if newest is None:
         return mark
     hard = newest.hard_state
-    promised = Mark(newest.last, newest.last_term, _UNKNOWN, hard.term, hard.vote, mark.boot, journal=mark.journal)
+    acked = Mark(newest.last, newest.last_term, _UNKNOWN, hard.term, hard.vote, mark.boot, journal=mark.journal)
     base = read_base(connection, path)
     known = mark.last >= base.index and not mark.refilling
     if known and _chain_at(connection, base, mark.last) != mark.chain:
-        return promised
+        return acked
     slices = [record.slice for record in records.found if record.slice]
     piece = joined(slices, slices[0].first - 1) if slices else None
     if piece and not _store(connection, base, piece):
-        return promised
+        return acked
     store_hard_state(connection, hard)
     end = _chain_at(connection, base, newest.last)
-    return promised if records.gap or end is None else msgspec.structs.replace(promised, chain=end)
+    return acked if records.gap or end is None else msgspec.structs.replace(acked, chain=end)
 
 
 def add_journal(database: Path, high_water: Path, journal: Path) -> None:

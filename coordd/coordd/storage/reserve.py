@@ -1,15 +1,15 @@
-"""Keeps some disk space in reserve for the moment at which the disk is full.
+"""Reserves disk space for use when the disk fills up.
 
-The reserve is an allocated file in the data folder. An example with 64 MiB:
+The reserve is a preallocated file in the data directory. An example with 64 MiB:
 
-1. The disk has less than 32 MiB free beside the reserve. `whole` becomes false, and new writes
-   are refused, so that something is left for what frees space.
-2. The disk is full. The file is deleted, and work that has begun finds room: a write that
-   others wait for, a vote, the first entry of a new leader, a compaction.
+1. Less than 32 MiB are free outside the reserve. `whole` becomes false and new writes are
+   rejected, which leaves space for operations that free space.
+2. The disk is full. The file is deleted, so that work in progress can finish: a write that
+   others wait for, a vote, a new leader's first entry, a compaction.
 3. Once 128 MiB are free, the file is allocated again and `whole` becomes true.
 
-Only one thread may use a `Reserve`. Its methods do not raise errors of their own: without a
-reserve, a full disk is only handled less well.
+A `Reserve` is not thread-safe. Its methods raise no errors of their own: without a reserve, a full
+disk is merely handled less gracefully.
 """
 
 import errno
@@ -27,7 +27,7 @@ T = TypeVar("T")
 
 _NAME = "reserve"
 _SHARE = 8
-"""The reserve takes at most one part in this many of a small disk."""
+"""The reserve takes at most 1/_SHARE of the disk."""
 _PAUSE_SECONDS = 1.0
 _BLOCK_BYTES = 512
 """The unit of `st_blocks` on every file system."""
@@ -39,9 +39,8 @@ def reserve_bytes(maximum: int, disk: int) -> int:
 
 
 def room_beside(directory: Path, maximum: int) -> int:
-    """Return how many bytes a large file may take in `directory`. May be called from any thread. Space
-    that the reserve needs to be allocated again does not count as free, so the result may be
-    negative. Raises: OSError."""
+    """Return the bytes available for a large file in `directory`. Thread-safe. Space needed to
+    reallocate the reserve is subtracted, so the result may be negative. Raises: OSError."""
     size, held, free = _measured(directory, maximum)
     return free - max(0, size - held)
 
@@ -54,11 +53,11 @@ def _measured(directory: Path, maximum: int) -> tuple[int, int, int]:
 
 
 class Reserve:
-    """The reserve of one data folder. While `whole` is true, new writes may begin: the reserve is
-    complete, or none is wanted."""
+    """The reserve of one data directory. New writes may start while `whole` is true: the reserve is
+    fully allocated, or disabled."""
 
     def __init__(self, directory: Path, maximum: int) -> None:
-        """Set the size in bytes, which is less on a small disk; 0 for no reserve."""
+        """`maximum` is the size in bytes, reduced on a small disk; 0 disables the reserve."""
         self._path = directory / _NAME
         self._maximum = maximum
         self._not_before = 0.0
@@ -83,19 +82,22 @@ class Reserve:
         try:
             self.whole = self._allocate()
         except OSError as error:
-            # A server must also work on file systems that can't allocate. A lack of space or descriptors may end, so try again.
+            # File systems without fallocate must work too. Lack of space or descriptors may be
+            # transient, so retry.
             self.whole = error.errno not in (*NO_SPACE, errno.EMFILE, errno.ENFILE)
 
     def spend_on(self, work: Callable[[], T], *others: Callable[[], bool]) -> T:
-        """Call `work`. If the disk is full, free space and call it again. First the reserve is
-        given up, then `others` are called one after the other. Each deletes something and returns
-        whether there was anything to delete. Raises: what `work` raises."""
-        ways = iter((self.give_up, *others))
+        """Call `work`, freeing space and retrying while the disk is full.
+
+        The reserve is released first, then `others` are called in order. Each deletes something and
+        returns whether it did. Raises: whatever `work` raises.
+        """
+        releasers = iter((self.give_up, *others))
         while True:
             try:
                 return work()
             except DiskFullError:
-                if not any(give_up() for give_up in ways):
+                if not any(give_up() for give_up in releasers):
                     raise
 
     @property
@@ -116,8 +118,8 @@ class Reserve:
         return max(0, 2 * size - held - free)
 
     def has_free(self, size: int) -> bool:
-        """Return whether `size` bytes are free beside the reserve. Also true if that can't be found
-        out: an attempt to write then shows it."""
+        """Return whether `size` bytes are free outside the reserve. Return True if that is unknown;
+        a write will then reveal it."""
         try:
             return free_bytes(self._path.parent) >= size
         except OSError:

@@ -1,13 +1,12 @@
-"""Empties the damaged log of a server, so that the other servers of its cluster can send it their
-entries (`--refill`).
+"""Discards a server's corrupt log, so that it can resync from the rest of its cluster (`--resync`).
 
-This is safe because two things stay: the identity, and the high-water mark with term, vote and the
-journal that continues it. A server whose log is shorter than its mark votes only for servers that
-have everything it had acknowledged. It also counts for no commit until it has got those entries
-back (rule 111). An empty log is simply the shortest one.
+This is safe because the identity is kept, as is the high-water mark with term, vote and journal. A
+server whose log ends before its mark votes only for servers that have everything it had acked, and
+does not count towards commits until it has those entries again (rule 111). An empty log is just the
+extreme case.
 
-So the mark must be certain. If one of its slots is damaged, the other one may be older than what
-was promised, and the server can't be refilled.
+So the mark must be reliable. If one slot is corrupt, the other may be stale, and the server can't
+be resynced.
 """
 
 import shutil
@@ -25,14 +24,17 @@ from coordd.storage.opening import create
 from coordd.types import Index
 
 KEPT = "before-refill"
-"""Folder for the old files, beside the log. It holds only those of the last time."""
+"""Subdirectory for the old files. It holds only those of the latest resync."""
 _MOVED = (f"{DATABASE}*", "state-*", "snapshot-*", "incoming-*", "damaged-state.db*")
 
 
 def forget_log(directory: Path, name: str) -> Index:
-    """Move log and state of server `name` aside and begin an empty log. Returns the index up to
-    which the server has made promises. If the process is killed meanwhile, the call can be
-    repeated. Raises: InUseError, StorageError, DamagedError. Nothing has changed then."""
+    """Move the log and state of server `name` to `KEPT`, and create an empty log. Return the last
+    index that the server may have acked.
+
+    Safe to retry after a kill. Raises: InUseError, StorageError, DamagedError; nothing has changed
+    in that case.
+    """
     prepare_directory(directory)
     with as_owner(directory):
         return _forget(directory, name)
@@ -59,7 +61,7 @@ def _forget(directory: Path, name: str) -> Index:
 
 
 def _require_others(directory: Path) -> None:
-    """Raise StorageError if the log names no other server. A damaged one may not tell."""
+    """Raise StorageError if this server is the only member. A corrupt log may not reveal that."""
     with suppress(DamagedError):
         examined = examine(directory, used=True, tail_bytes=0)
         known = examined[1].recovered.newest_configuration if examined is not None else None
@@ -70,12 +72,13 @@ def _require_others(directory: Path) -> None:
 def _move_aside(directory: Path) -> None:
     kept = directory / KEPT
     with storing(directory):
-        found = sorted({path for pattern in _MOVED for path in directory.glob(pattern)})
-        if any(path.name == DATABASE and path.stat().st_size for path in found):
+        paths = sorted({path for pattern in _MOVED for path in directory.glob(pattern)})
+        if any(path.name == DATABASE and path.stat().st_size for path in paths):
             shutil.rmtree(kept, ignore_errors=True)
         kept.mkdir(DIRECTORY_MODE, exist_ok=True)
-        # The log is moved last. Until then an interrupted refill leaves a server that starts normally or is refused.
-        for path in sorted(found, key=lambda path: path.name.startswith(DATABASE)):
+        # Move the log last, so that after an interruption the server either starts normally or
+        # refuses to start.
+        for path in sorted(paths, key=lambda path: path.name.startswith(DATABASE)):
             path.rename(kept / path.name)
     sync_directory(kept)
     sync_directory(directory)

@@ -1,18 +1,16 @@
-"""The files that hold the replicated state: the one in use, snapshots for others, and one that is
-being received.
+"""The files that hold the replicated state: the live database, and outgoing and incoming snapshots.
 
-    state-<index>-<uuid>.db     a state database; raft.db names the one in use
+    state-<index>-<uuid>.db     a state database; raft.db names the live one
     snapshot-<uuid>.db          a copy to be sent to a follower or kept as a backup
-    incoming-<digest>.part      being received; it survives a restart, so that the transfer can go on
-    damaged-state.db            the state file that was last found damaged, kept as evidence while there is space
+    incoming-<digest>.part      being received; it survives a restart, so that the transfer can resume
+    damaged-state.db            the last corrupt state file, kept as evidence while there is space
 
-No name is ever used twice, because SQLite would merge an old `-wal` into a new file beside it. To
-this module a snapshot is a number of bytes with a SHA-256; the tables are the state's concern
-(`coordd.state`).
+Names are never reused, because SQLite would apply a leftover `-wal` to a new file of that name.
+This module treats a snapshot as opaque bytes with a SHA-256; the tables belong to `coordd.state`.
 
-All functions are synchronous. `build` and `IncomingSnapshot.finish` read or write whole files. They belong
-on a helper thread, release the GIL, and keep to a pace (`throttle.py`). `build` also syncs as it goes,
-so that a sync of the log never has to wait for a whole file of unwritten pages. `start_writeback`
+All functions are synchronous. `build` and `IncomingSnapshot.finish` process whole files: they
+belong on a worker thread, release the GIL, and are throttled (`throttle.py`). `build` also syncs
+incrementally, so that a log sync never waits for a whole file of dirty pages. `start_writeback`
 serves the same purpose.
 """
 
@@ -37,8 +35,8 @@ from coordd.storage.vacuum import prefer_chunks
 from coordd.types import Base, Index, SnapshotMeta
 
 SOURCE_WAL_LIMIT_BYTES = 256 * 1024 * 1024
-"""How much the WAL of the state may grow while somebody reads the state. A reader keeps the WAL
-from being emptied, so it gives up at this limit."""
+"""How much the state's WAL may grow during a long read. A reader blocks WAL resets, so it aborts at
+this limit."""
 _STEPS_BETWEEN_LOOKS = 20_000
 _SYNC_BYTES = 8 * 1024 * 1024
 _PIECE_BYTES = 1024 * 1024
@@ -57,8 +55,8 @@ class SnapshotFile(msgspec.Struct, frozen=True):
 
 
 def wal_bytes(path: Path) -> int:
-    """Return the size of the WAL beside a state file. SQLite overwrites an emptied WAL from its
-    beginning, so the size does not tell how much of it is in use."""
+    """Return the size of a state file's WAL. SQLite reuses a checkpointed WAL from the start, so
+    this is not the amount in use."""
     try:
         return path.with_name(path.name + "-wal").stat().st_size
     except FileNotFoundError:
@@ -66,8 +64,8 @@ def wal_bytes(path: Path) -> int:
 
 
 def _content_bytes(source: Path) -> int:
-    """Return the largest size that a copy can have: that of all pages in use, including those in
-    the WAL. The size of the file is no measure, because it includes unused pages."""
+    """Return an upper bound on the size of a copy: all live pages, including those in the WAL. The
+    file size would also count free pages."""
     with storing(source), closing(sqlite3.connect(f"{source.absolute().as_uri()}?mode=ro", uri=True)) as connection:
         pages, unused, size = (
             connection.execute(f"PRAGMA {of}").fetchone()[0] for of in ("page_count", "freelist_count", "page_size")
@@ -76,7 +74,7 @@ def _content_bytes(source: Path) -> int:
 
 
 class SnapshotStore:
-    """The state files and snapshots of one data folder."""
+    """The state files and snapshots of one data directory."""
 
     def __init__(
         self,
@@ -85,8 +83,8 @@ class SnapshotStore:
         new_id: Callable[[], str] = lambda: uuid.uuid4().hex,
         reserve: int = 0,
     ) -> None:
-        """`new_id` returns 32 hexadecimal digits, never the same ones twice. `reserve` is the size
-        of the `Reserve` in this folder, in bytes."""
+        """`new_id` returns 32 hex digits, unique per call. `reserve` is the size of this
+        directory's `Reserve`, in bytes."""
         self.directory = directory
         self.pace = pace or Pace()
         self._new_id = new_id
@@ -102,10 +100,11 @@ class SnapshotStore:
         return f"state-{index}-{self._new_id()}.db"
 
     def build(self, source: str, wal_limit: int = SOURCE_WAL_LIMIT_BYTES) -> SnapshotFile:
-        """Copy the committed state of the file `source`, which may be in use, into a new snapshot.
-        Raises: DiskFullError, DamagedError, StorageError. The last one also if the pace was
-        stopped, or if the WAL of `source` grew by more than `wal_limit`. No file is left behind
-        then."""
+        """Copy the committed state of `source`, which may be in use, into a new snapshot.
+
+        Raises: DiskFullError, DamagedError, StorageError (including when the throttle is stopped,
+        or the WAL of `source` grows by more than `wal_limit`). No file is left behind on error.
+        """
         target = self.path(f"snapshot-{self._new_id()}.db")
         self._require_room(_content_bytes(self.path(source)), target)
         try:
@@ -123,9 +122,12 @@ class SnapshotStore:
         start_writeback(self.path(f"{name}-wal"))
 
     def sync_state(self, name: str) -> None:
-        """Sync a state file that is in use. If it can't be opened, nothing is done: SQLite syncs it
-        too, sooner or later. Raises: StorageError. The descriptor stays open until `close`, because
-        closing it drops the locks that SQLite has on the file."""
+        """Sync a live state file. Do nothing if it can't be opened, since SQLite eventually syncs
+        it too.
+
+        The descriptor stays open until `close`, because closing it drops SQLite's locks on the
+        file. Raises: StorageError.
+        """
         path = self.path(name)
         if self._synced is None:
             with suppress(OSError):
@@ -146,8 +148,8 @@ class SnapshotStore:
             return room_beside(self.directory, self._reserve)
 
     def _require_room(self, size: int, path: Path) -> None:
-        """Raise DiskFullError if a file of this size does not fit. An attempt would take the space
-        that the log needs, fail, and begin again."""
+        """Raise DiskFullError if a file of this size does not fit. An attempt would consume space
+        that the log needs, fail, and be retried."""
         lacking = size - self.room()
         if lacking > 0:
             raise DiskFullError(f"no space left for {path}: free {lacking} bytes on its disk")
@@ -158,7 +160,7 @@ class SnapshotStore:
         synced = 0
         failed: StorageError | None = None
 
-        def given_up() -> bool:
+        def should_abort() -> bool:
             nonlocal synced, failed
             size = target.stat().st_size
             if size - synced >= _SYNC_BYTES:
@@ -169,7 +171,8 @@ class SnapshotStore:
                     return True
                 synced = size
             grown = wal_bytes(source) - before
-            # Near the limit the copy ignores the pace. That burdens the disk, but without a copy the follower never catches up.
+            # Near the limit, skip throttling. That loads the disk, but without a snapshot the
+            # follower never catches up.
             hurry = grown > wal_limit // 2
             return grown > wal_limit or self.pace.stopped or not (hurry or work.reached(size))
 
@@ -179,7 +182,7 @@ class SnapshotStore:
             target.open("rb", buffering=0) as file,
         ):
             descriptor = file.fileno()
-            connection.set_progress_handler(given_up, _STEPS_BETWEEN_LOOKS)
+            connection.set_progress_handler(should_abort, _STEPS_BETWEEN_LOOKS)
             try:
                 prefer_chunks(connection)
                 connection.execute("VACUUM INTO ?", (str(target),))
@@ -187,7 +190,8 @@ class SnapshotStore:
                 if failed is not None:
                     raise failed from error
                 if error.sqlite_errorcode & 0xFF in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB):
-                    # SQLite does not tell which of the two files it could not read. The caller then examines the state.
+                    # SQLite does not report which of the two files was unreadable. The caller then
+                    # verifies the state.
                     raise DamagedError(f"{source} is damaged, or {target} can't be read ({error})") from error
                 if error.sqlite_errorcode != sqlite3.SQLITE_INTERRUPT:
                     raise
@@ -208,9 +212,12 @@ class SnapshotStore:
         return SnapshotFile(target.name, target.stat().st_size, digest_of(target, self.pace))
 
     def receive(self, snapshot: SnapshotMeta) -> "IncomingSnapshot":
-        """Begin to receive a snapshot, or go on with one that was interrupted. Parts of other
-        snapshots are deleted, because only one is received at a time. Raises: StorageError, and
-        DiskFullError if the rest of the snapshot does not fit. What had arrived is deleted then."""
+        """Start or resume receiving a snapshot. Other partial snapshots are deleted, because only
+        one is received at a time.
+
+        Raises: StorageError; DiskFullError if the remainder does not fit, in which case the partial
+        file is deleted.
+        """
         part = self.path(f"incoming-{snapshot.digest}.part")
         self.remove_parts(but=part)
         incoming = IncomingSnapshot(part, snapshot, self.path(self.new_name(snapshot.index)), self.pace)
@@ -229,21 +236,25 @@ class SnapshotStore:
                     part.unlink(missing_ok=True)
 
     def read_chunk(self, name: str, offset: int, size: int) -> bytes:
-        """Return a piece of a finished file: less at the end of the file, and nothing behind it."""
+        """Return a chunk of a finished file. It is short at the end of the file, and empty past the
+        end."""
         path = self.path(name)
         with storing(path), path.open("rb", buffering=0) as file:
             return os.pread(file.fileno(), size, offset)
 
     def state_path(self, base: Base) -> str:
-        """Return the path of the state with which a server starts. If the file is missing, the log
-        is applied from its beginning. If that part of the log is compacted, the server starts with
-        an empty state in memory (":memory:") and waits for the state of another server."""
+        """Return the path of the state to start with.
+
+        If the file is missing, the state is rebuilt from the log. If the log has been compacted,
+        the server starts with an empty in-memory state (":memory:") and waits for another server's
+        state.
+        """
         path = self.path(base.state_file)
         return str(path) if base.index == 0 or exists(path) else ":memory:"
 
     def set_aside(self, name: str) -> None:
-        """Rename a damaged state file, and what SQLite left beside it, to damaged-state.db. An
-        earlier file of that name is deleted. Durable on return."""
+        """Durably rename a corrupt state file and its SQLite side files to damaged-state.db,
+        replacing any earlier one."""
         self.remove(EVIDENCE)
         with storing(self.path(name)):
             for suffix in _BESIDE:
@@ -253,26 +264,29 @@ class SnapshotStore:
         sync_directory(self.directory)
 
     def drop_evidence(self) -> bool:
-        """Delete what `set_aside` has kept. Returns False if there was nothing."""
-        found = exists(self.path(EVIDENCE))
+        """Delete the quarantined state. Return False if there was none."""
+        existed = exists(self.path(EVIDENCE))
         self.remove(EVIDENCE)
-        return found
+        return existed
 
     def remove(self, name: str) -> None:
-        """Delete one file and what SQLite left beside it. Harmless when repeated."""
+        """Delete a database and its SQLite side files. Idempotent."""
         for path in (self.path(name + suffix) for suffix in _BESIDE):
             with storing(path):
                 path.unlink(missing_ok=True)
 
     def remove_all_but(self, names: Collection[str]) -> list[str]:
-        """Delete all state files and snapshots that are not in `names`, durably. Returns the names
-        of the deleted files. Never call it while a snapshot is built. A partly received snapshot
-        stays, since its transfer may go on."""
+        """Durably delete all state files and snapshots not in `names`, and return the deleted
+        names.
+
+        Never call this while a snapshot is being built. A partly received snapshot is kept, since
+        its transfer may resume.
+        """
         with storing(self.directory):
-            found = {
+            files = {
                 (path.name, match[1]) for path in self.directory.iterdir() if (match := _OURS.fullmatch(path.name))
             }
-            removed = sorted(name for name, owner in found if owner not in names)
+            removed = sorted(name for name, owner in files if owner not in names)
             for name in removed:
                 self.path(name).unlink(missing_ok=True)
         if removed:
@@ -318,10 +332,13 @@ class IncomingSnapshot:
         return True
 
     def finish(self) -> str | None:
-        """Verify the snapshot, give it its final name and sync it. Returns the name, or None if the
-        digest is wrong; the file is deleted then. The file is renamed before it is synced. If the
-        sync fails, it is no `.part` any more, so the next start can't take it for received and sync
-        it again (rule 8). Nothing refers to the file yet, so the next start deletes it."""
+        """Verify, rename and sync the snapshot. Return its name, or delete it and return None if
+        the digest is wrong.
+
+        The rename precedes the sync. If the sync fails, the file is no longer a `.part`, so the
+        next boot can't treat it as received and retry the sync (rule 8). Nothing refers to it yet,
+        so that boot deletes it.
+        """
         invariant(self.complete, "a snapshot is finished before all of it is here", offset=self.offset)
         self.close()
         if digest_of(self._part, self._pace) != self._snapshot.digest:
@@ -334,7 +351,7 @@ class IncomingSnapshot:
         return self._target.name
 
     def close(self) -> None:
-        """Close the file and keep it, so that the transfer can go on later. Harmless when repeated."""
+        """Close the file but keep it, so that the transfer can resume. Idempotent."""
         if self._descriptor >= 0:
             os.close(self._descriptor)
             self._descriptor = -1
@@ -346,12 +363,12 @@ class IncomingSnapshot:
 
 
 def digest_of(path: Path, pace: Pace) -> str:
-    """Return the SHA-256 of a file. Raises: StorageError if the pace was stopped meanwhile."""
+    """Return the SHA-256 of a file. Raises: StorageError if the throttle is stopped meanwhile."""
     work, hashed, done = pace.begin(), hashlib.sha256(), 0
     with storing(path), path.open("rb", buffering=0) as file:
-        while piece := file.read(_PIECE_BYTES):
-            hashed.update(piece)
-            done += len(piece)
+        while chunk := file.read(_PIECE_BYTES):
+            hashed.update(chunk)
+            done += len(chunk)
             if not work.reached(done):
                 raise StorageError(f"{path} was not read to its end: the server ends")
     return hashed.hexdigest()

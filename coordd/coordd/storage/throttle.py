@@ -1,14 +1,13 @@
-"""Limits how fast whole files are read or written in the background, so that the syncs of the log
-are not delayed (rule 100).
+"""Throttles background file I/O, so that it does not delay log syncs (rule 100).
 
     work = pace.begin()
-    while piece := file.read(size):
-        done += len(piece)
+    while chunk := file.read(size):
+        done += len(chunk)
         if not work.reached(done):  # waits if the work is ahead of the rate
-            break                   # the process is to end
+            break                   # the process is shutting down
 
-Work that is slower than the rate is never held up. `reached` blocks, so it belongs on helper
-threads and never on the event loop.
+Work below the rate limit is never delayed. `reached` blocks, so call it on worker threads, never on
+the event loop.
 """
 
 import threading
@@ -19,11 +18,11 @@ UNLIMITED = 1e15
 """Bytes per second. The number is finite, so that durations can be calculated from it."""
 
 _LONGEST_WAIT = 1.0
-"""The longest wait of one call, in seconds. A clock that jumps must not stop the work."""
+"""Maximum wait per call, in seconds, so that a clock jump can't stall the work."""
 
 
 class Pace:
-    """The rate of a server's background work. All of that work shares one instance."""
+    """The rate limit for a server's background I/O. All background work shares one instance."""
 
     def __init__(
         self,
@@ -39,7 +38,7 @@ class Pace:
         self.wait = wait or self._stopped.wait
 
     def stop(self) -> None:
-        """End all present and future work. May be called from any thread."""
+        """Cancel all current and future work. Thread-safe."""
         self._stopped.set()
 
     @property
@@ -59,7 +58,8 @@ class Work:
         self._began = pace.clock()
 
     def reached(self, size: int) -> bool:
-        """Wait if the rate does not allow `size` bytes yet. Returns False if the work must end."""
+        """Wait until the rate limit allows `size` bytes in total. Return False if the work is
+        cancelled."""
         ahead = size / self._pace.bytes_per_second - (self._pace.clock() - self._began)
         if ahead > 0:
             self._pace.wait(min(ahead, _LONGEST_WAIT))
@@ -67,11 +67,11 @@ class Work:
 
 
 _BURST_SECONDS = 0.05
-"""For how long an unused part of the rate is kept."""
+"""The burst size, in seconds at the full rate."""
 
 
 class Budget:
-    """Allows `bytes_per_second` on average, and always a piece of `minimum` bytes at a time."""
+    """A token bucket of `bytes_per_second`, with a burst of at least `minimum` bytes."""
 
     def __init__(self, bytes_per_second: float, minimum: int) -> None:
         self._rate = bytes_per_second
@@ -80,7 +80,7 @@ class Budget:
         self._at = 0.0
 
     def spent(self, size: int) -> None:
-        """Note that so many bytes were sent. The last piece may exceed what was left."""
+        """Consume `size` bytes. The balance may become negative."""
         self._left -= size
 
     def pause(self, now: float) -> float:

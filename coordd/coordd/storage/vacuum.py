@@ -1,8 +1,8 @@
-"""Returns the unused space of a database to the disk, but only if the disk needs it.
+"""Returns a database's free pages to the file system, but only when disk space is low.
 
-When rows are deleted, SQLite keeps their pages and fills them again, which is cheaper than
-shortening the file. Databases are shortened in portions (`incremental_vacuum`). Those that an
-earlier version of coordd has created are copied as a whole (`VACUUM`).
+SQLite keeps and reuses the pages of deleted rows, which is cheaper than shrinking the file.
+Databases shrink in chunks (`incremental_vacuum`). Those created by older versions of coordd need a
+full `VACUUM`.
 """
 
 import os
@@ -22,27 +22,31 @@ _MAX_IN_MEMORY = 64 * 1024 * 1024
 _READERS_SECONDS = 0.5
 """How long `shrink` waits for readers to finish."""
 _INCREMENTAL = 2
-"""The answer of `PRAGMA auto_vacuum` if a file can be shortened in portions."""
+"""The value of `PRAGMA auto_vacuum` for a file that supports incremental vacuum."""
 _MIN_CHUNK, _MAX_CHUNK = 128 * 1024, 64 * 1024 * 1024
 """Limits of the bytes by which a file is shortened at once."""
 _COST_OF_A_CHUNK = 4
-"""Shortening a file may write this many times the size of the portion: the pages that move, and
-those that point to them."""
+"""Write amplification of an incremental vacuum: it writes the moved pages and those that point to
+them."""
 _SCARCE = 4
-"""The disk needs space if it has less free than this many times the unused space of the database."""
+"""Disk space is low if it is less than this multiple of the database's unused space."""
 
 
 def require_version(version: tuple[int, ...] = sqlite3.sqlite_version_info) -> None:
     """Check the version of SQLite. Raises: StorageError if it is too old."""
     if version < _OLDEST_SQLITE:
-        found, wanted = (".".join(map(str, each)) for each in (version, _OLDEST_SQLITE))
-        raise StorageError(f"this Python has SQLite {found}, and {wanted} or newer is needed: install a newer SQLite")
+        actual, required = (".".join(map(str, each)) for each in (version, _OLDEST_SQLITE))
+        raise StorageError(
+            f"this Python has SQLite {actual}, and {required} or newer is needed: install a newer SQLite"
+        )
 
 
 def shrink(path: Path) -> bool:
-    """Shorten a database to which nobody writes meanwhile, if the disk needs it. First the
-    write-ahead log is emptied. That needs no space, and on a full disk nothing else may work
-    before. Raises: DiskFullError, StorageError."""
+    """Shrink a database if disk space is low. There must be no concurrent writer.
+
+    The WAL is truncated first: that needs no space, and may be the only step possible on a full
+    disk. Raises: DiskFullError, StorageError.
+    """
     with (
         storing(path),
         closing(
@@ -62,14 +66,13 @@ def shrink(path: Path) -> bool:
 
 
 def drop_end(path: Path, minimum: int) -> int:
-    """Drop unused pages at the end of a database, so that its file need not grow to hold them. This
-    is for a disk on which the write-ahead log can't be moved into the file. Nobody may write
-    meanwhile.
+    """Drop free pages at the end of a database, so that a checkpoint need not grow the file for
+    them. This is for a disk too full to checkpoint. There must be no concurrent writer.
 
-    Pages in use are moved forward, and written to the log for that. So nothing is gained if the end
-    is in use, and the next attempt is only worth it once half of the rest was deleted. Nothing is
-    done if less than `minimum` bytes are unused. Returns the `minimum` for the next call, or 0 if
-    something was gained. Raises: DiskFullError, StorageError.
+    Live pages are moved forward, which writes them to the WAL. So nothing is gained if the end is
+    in use, and a retry pays only after half of the remaining data is deleted. Do nothing if fewer
+    than `minimum` bytes are unused. Return the `minimum` for the next call, or 0 if space was
+    gained. Raises: DiskFullError, StorageError.
     """
     wal = Path(f"{path}-wal")
     with storing(path), closing(sqlite3.connect(f"{path.absolute().as_uri()}?mode=rw", uri=True)) as connection:
@@ -77,7 +80,8 @@ def drop_end(path: Path, minimum: int) -> int:
         connection.execute("PRAGMA wal_autocheckpoint = 0").close()
         connection.execute("PRAGMA cache_spill = OFF").close()  # otherwise dropped pages are written too
         used, unused = _sizes(connection)
-        # If all unused pages go at once, at most those in use are written. That fits where little is left of the disk.
+        # Dropping all free pages at once writes at most the live ones, which fits even on a nearly
+        # full disk.
         free = _MAX_CHUNK * _COST_OF_A_CHUNK if used < unused else 0
         room = free or _free(path.parent) > _MIN_CHUNK * _COST_OF_A_CHUNK
         if unused < max(minimum, _MIN_CHUNK) or not room or not _is_in_chunks(connection):
@@ -89,7 +93,7 @@ def drop_end(path: Path, minimum: int) -> int:
 
 
 def give_back(connection: sqlite3.Connection, path: Path, checkpoint: Callable[[str], None]) -> bool:
-    """Shorten the database if the disk needs space. Returns whether another portion is due."""
+    """Shrink the database if disk space is low. Return whether another chunk is due."""
     with storing(path):
         if not is_due(connection, path.parent):
             return False
@@ -102,9 +106,11 @@ def give_back(connection: sqlite3.Connection, path: Path, checkpoint: Callable[[
 
 
 def is_due(connection: sqlite3.Connection, directory: Path) -> bool:
-    """Return whether the disk needs the unused space of the database, and still has room for the
-    work. A full VACUUM needs room for up to two copies of all that is in use: one in the
-    write-ahead log, and a temporary one. Raises: what SQLite and the file system raise."""
+    """Return whether disk space is low but still suffices for a vacuum.
+
+    A full VACUUM needs up to two copies of the live data: one in the WAL, and a temporary one.
+    Raises: SQLite and OS errors.
+    """
     used, unused = _sizes(connection)
     free = _free(directory)
     copies = 1 if used <= _MAX_IN_MEMORY else 2
@@ -113,7 +119,7 @@ def is_due(connection: sqlite3.Connection, directory: Path) -> bool:
 
 
 def run(connection: sqlite3.Connection, free: int = 0) -> None:
-    """Shorten the file. The free space of the disk (`free`) limits the size of a portion."""
+    """Shrink the file. `free`, the free disk space, limits the chunk size."""
     if _is_in_chunks(connection):
         size = max(_MIN_CHUNK, min(_MAX_CHUNK, free // _COST_OF_A_CHUNK))
         (page_bytes,) = connection.execute("PRAGMA page_size").fetchone()
@@ -130,13 +136,13 @@ def run(connection: sqlite3.Connection, free: int = 0) -> None:
 
 
 def prefer_chunks(connection: sqlite3.Connection) -> None:
-    """Let the copy that a VACUUM makes be one that can be shortened in portions."""
+    """Enable incremental vacuum for the copy that the next VACUUM makes."""
     if not _is_in_chunks(connection):
-        connection.execute("PRAGMA auto_vacuum = INCREMENTAL")  # on a file in portions this would write
+        connection.execute("PRAGMA auto_vacuum = INCREMENTAL")  # on an incremental file this would be a write
 
 
 def _is_in_chunks(connection: sqlite3.Connection) -> bool:
-    """Return whether the file can be shortened in portions, unlike those of an earlier version."""
+    """Return whether the file supports incremental vacuum. Files from older versions don't."""
     return bool(connection.execute("PRAGMA auto_vacuum").fetchone()[0] == _INCREMENTAL)
 
 

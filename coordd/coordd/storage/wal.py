@@ -1,9 +1,9 @@
-"""Reads the header of a write-ahead log (WAL) without SQLite, which takes a WAL with a damaged
-header for an empty one.
+"""Reads the header of a write-ahead log (WAL) directly, because SQLite treats a WAL with a corrupt
+header as empty.
 
 The format is described in https://www.sqlite.org/fileformat2.html, section 4. The header has 32
 bytes: magic, version, page size, checkpoint number, two salts and a checksum. Frames follow, each
-with a checksum that continues the one before. SQLite itself judges how many of them are valid.
+with a cumulative checksum. Validating the frames is left to SQLite.
 """
 
 import struct
@@ -37,7 +37,7 @@ class Wal(msgspec.Struct, frozen=True):
     """Byte order of the words that the checksum adds up, as `struct` names it."""
     salts: tuple[int, int] = (0, 0)
     sums: tuple[int, int] = (0, 0)
-    """The checksum of the header. That of the first frame continues it."""
+    """The header's checksum, which seeds the first frame's checksum."""
 
 
 def read_header(path: Path) -> Wal:

@@ -1,18 +1,17 @@
-"""The thread that writes the log, so that the event loop never waits for the disk.
+"""The log writer thread, which keeps disk waits off the event loop.
 
 The loop submits jobs, and later collects completions:
 
-    writer.submit(LogWrite(7, ...))   the loop goes on
+    writer.submit(LogWrite(7, ...))   the loop continues
     writer.submit(LogWrite(8, ...))
                                       the thread stores both with one sync, and calls `wake`
     writer.completions()              -> [WritesDone(8, 0.002)]
 
-Jobs run in the order of submission. Writes that wait at the same time are stored together (group
-commit).
+Jobs run in FIFO order. Queued writes are batched (group commit).
 
-If the disk is full, the failed group is tried again until it fits. Jobs of the type `Reading` are
-done meanwhile. After any other error the thread ends with one `WriterFailed`, and the process must
-end too (rule 8).
+If the disk is full, the failed batch is retried until it fits, and `Reading` jobs run meanwhile.
+After any other error the thread reports one `WriterFailed` and exits, and so must the process (rule
+8).
 """
 
 import threading
@@ -31,13 +30,13 @@ from coordd.storage.log_store import LogStore
 from coordd.types import Base, Index, LogSlice, LogWrite, ServerId, Term
 
 _MAX_JOBS = 100_000
-"""More waiting jobs than this are a bug: the core limits the bytes that are not committed."""
+"""A longer queue indicates a bug, since the core limits uncommitted bytes."""
 _MAX_GROUP_BYTES = 8 * 1024 * 1024
 _MAX_GROUP_WRITES = 4096
 RETRY_SECONDS = 0.2
-"""Pause between two attempts on a full disk."""
+"""Delay between retries on a full disk."""
 _SMOOTHING = 32
-"""A slower write moves `usual_seconds` by one part in this many of the difference."""
+"""A slower write moves `usual_seconds` by 1/_SMOOTHING of the difference."""
 
 
 class ReadLog(msgspec.Struct, frozen=True):
@@ -62,7 +61,8 @@ class CompactLog(msgspec.Struct, frozen=True):
 
 
 class InstallBase(msgspec.Struct, frozen=True):
-    """Begin the log behind a received snapshot: see `LogStore.install`. `BaseInstalled` answers."""
+    """Restart the log after a received snapshot: see `LogStore.install`. The result is
+    `BaseInstalled`."""
 
     base: Base
 
@@ -97,27 +97,27 @@ class LogCompacted(msgspec.Struct, frozen=True):
 
 
 class BaseInstalled(msgspec.Struct, frozen=True):
-    """The answer to `InstallBase`: the log begins behind this base, durably."""
+    """The result of `InstallBase`: the log now durably starts after this base."""
 
     base: Base
 
 
 class DiskFull(msgspec.Struct, frozen=True):
-    """Writing has stopped until there is space. This is reported once for each stop. The next
-    completed write ends it."""
+    """Writes are stalled until there is space. Reported once per stall; the next completed write
+    ends the stall."""
 
     error: DiskFullError
 
 
 class WriterFailed(msgspec.Struct, frozen=True):
-    """The last completion. The thread has ended, and the process must end too."""
+    """The last completion. The thread has exited, and the process must exit too."""
 
     error: CoorddError
 
 
 Reading: TypeAlias = ReadLog | FindChain
-"""Jobs that need no space, and go on while the disk is full. A snapshot that waits for its chain
-may occupy the space that a write waits for."""
+"""Jobs that need no space, and so still run while the disk is full. A snapshot waiting for its
+chain may hold the space that a write needs."""
 Job: TypeAlias = LogWrite | Reading | CompactLog | InstallBase
 Completion: TypeAlias = WritesDone | LogRead | ChainFound | LogCompacted | BaseInstalled | DiskFull | WriterFailed
 
@@ -152,8 +152,8 @@ class LogWriter:
         self.latency = Latency()
         """How long the last group commits took."""
         self.usual_seconds = 0.0
-        """How long the disk needs for a group commit. A faster one counts at once, a slower one
-        only little: it may have waited for a processor."""
+        """The typical latency of a group commit. It drops immediately but rises slowly, since a
+        slow sample may have waited for a CPU."""
         self._thread = threading.Thread(target=self._run, name="log-writer", daemon=True)
         self._thread.start()
 
@@ -179,9 +179,9 @@ class LogWriter:
             self._changed.notify()
 
     def write_at_once(self, writes: list[LogWrite]) -> bool:
-        """Write on the caller's thread, which spares two switches between threads. `completions`
-        reports the write, but `wake` is not called. Returns False if the writer thread is busy or
-        the disk is full. The writes are submitted then."""
+        """Write on the caller's thread, which saves two thread switches. `completions` reports the
+        write, but `wake` is not called. If the writer thread is busy or the disk is full, submit
+        the writes instead and return False."""
         with self._lock:
             free = not (self._in_use or self._jobs or self._closing)
             self._in_use |= free
@@ -211,8 +211,8 @@ class LogWriter:
         return finished
 
     def close(self, timeout: float = 5.0) -> bool:
-        """Finish all submitted jobs, close the store and end the thread. On a full disk the jobs
-        are given up. Returns False if the thread has not ended in time."""
+        """Finish all submitted jobs, close the store and stop the thread. On a full disk the jobs
+        are dropped. Return False if the thread does not exit in time."""
         with self._lock:
             self._closing = True
             self._changed.notify()
@@ -249,8 +249,8 @@ class LogWriter:
             self._done.append(completion)
 
     def _next(self) -> list[Job] | None:
-        """Return the next group of writes, or one other job. An empty list means that there is time
-        for upkeep, and None that the thread must end."""
+        """Return the next batch of writes, or one other job. An empty list means run maintenance;
+        None means exit."""
         with self._lock:
             self._in_use = False
             while self._in_use or not self._jobs:
@@ -259,11 +259,11 @@ class LogWriter:
                     continue
                 if self._closing:
                     return None
-                pause = self._upkeep_not_before - time.monotonic() if self._store.upkeep_due else None
-                if pause is not None and pause <= 0:
+                delay = self._upkeep_not_before - time.monotonic() if self._store.upkeep_due else None
+                if delay is not None and delay <= 0:
                     self._in_use = True
                     return []
-                self._changed.wait(pause)
+                self._changed.wait(delay)
             self._in_use = True
             group = [self._jobs.popleft()]
             size = _size(group[0])
@@ -275,32 +275,32 @@ class LogWriter:
             return group
 
     def _until_space(self, group: list[Job]) -> bool:
-        """Do a group of jobs, however long the disk stays full. Returns False if it was given up
-        because the thread must end."""
-        told = False
+        """Run a batch of jobs, retrying while the disk is full. Return False if shutdown aborted
+        it."""
+        reported = False
         while True:
             try:
                 self._do(group)
                 return True
             except DiskFullError as error:
-                if not told:
+                if not reported:
                     self._tell(DiskFull(error))
-                told = True
+                reported = True
             if not self._only_read_until(time.monotonic() + self._retry_seconds):
                 return False
             with suppress(DiskFullError):
                 self._store.checkpoint()  # makes the space inside the WAL usable again
 
     def _only_read_until(self, deadline: float) -> bool:
-        """Do only jobs that read, until `deadline`. They may overtake waiting writes, because those
-        change nothing that is committed. Returns False if the thread must end."""
-        while (pause := deadline - time.monotonic()) > 0:
+        """Run only read jobs until `deadline`. They may overtake queued writes, which change
+        nothing committed. Return False on shutdown."""
+        while (remaining := deadline - time.monotonic()) > 0:
             with self._lock:
                 if self._closing:
                     return False
                 read = next((job for job in self._jobs if isinstance(job, Reading)), None)
                 if read is None:
-                    self._changed.wait(pause)
+                    self._changed.wait(remaining)
                 else:
                     self._jobs.remove(read)
             if read is not None:
