@@ -30,7 +30,7 @@ from coordd.messages.value_count import decoded_size
 from coordd.quotas import OF_CONNECTION, OF_TOKEN, UNAUTHENTICATED, Accepted, Caller
 from coordd.server.consensus.node import Node
 from coordd.server.deps import Deps
-from coordd.server.requests.quotas import Quota
+from coordd.server.rpc.quotas import Quota
 from coordd.server.rpc.replies import Waiter, Waits, error_body
 from coordd.server.runtime.child_process import Process, Restarts, start_child
 from coordd.state.schema import DatacenterRow

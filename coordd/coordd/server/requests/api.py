@@ -45,11 +45,11 @@ from coordd.server.leader.heartbeats import HeartbeatRelay, Position
 from coordd.server.requests.audit import open_log
 from coordd.server.requests.backup import Saving
 from coordd.server.requests.operator import Operator
-from coordd.server.requests.quotas import check_lengths, memory_of
 from coordd.server.requests.reads import DOUBT_SECONDS, Reads
 from coordd.server.requests.watches import Watches
 from coordd.server.requests.writes import Writes
 from coordd.server.rpc.delegated_acl import DelegatedAcl
+from coordd.server.rpc.quotas import check_lengths, memory_of
 from coordd.server.rpc.replies import Waiter, error_body
 from coordd.state.access.permissions import OF_REQUESTS, OPERATOR_READ, nothing
 

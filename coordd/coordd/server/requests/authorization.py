@@ -15,8 +15,8 @@ from coordd.messages.lock import AcquireLocks
 from coordd.messages.prepared_query import PutPreparedQuery
 from coordd.messages.query import Query, StepError
 from coordd.server.consensus.node import Node
-from coordd.server.requests.quotas import Standing
 from coordd.server.rpc.delegated_acl import DelegatedAcl
+from coordd.server.rpc.quotas import Standing
 from coordd.state.access.permissions import refused_steps
 
 _OF_FIRST_CLUSTER: frozenset[type] = frozenset(

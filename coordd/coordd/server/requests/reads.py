@@ -29,9 +29,9 @@ from coordd.server.consensus.node import Node
 from coordd.server.deps import Deps
 from coordd.server.requests.authorization import Authority
 from coordd.server.requests.filtered_index import RestrictedIndexes
-from coordd.server.requests.quotas import Quota, caller_of
 from coordd.server.requests.watches import BlockedRead, Subscription, Watches
 from coordd.server.rpc.delegated_acl import nothing_told
+from coordd.server.rpc.quotas import Quota, caller_of
 from coordd.server.rpc.replies import Waiter, error_body
 from coordd.server.runtime.time_slices import begin_slice, until
 from coordd.state.machine import QueryAnswer

@@ -22,7 +22,7 @@ from coordd.messages.client import Read, Subscribe
 from coordd.messages.query import Query
 from coordd.messages.timeline import ListTimeline
 from coordd.quotas import Caller
-from coordd.server.requests.quotas import Quota, Standing, caller_of
+from coordd.server.rpc.quotas import Quota, Standing, caller_of
 from coordd.server.rpc.replies import Waiter, Waits
 from coordd.state.topics import KV, KV_PREFIX, Topic
 from coordd.types import Index
