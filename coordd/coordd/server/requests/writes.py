@@ -9,6 +9,7 @@ import secrets
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 
@@ -75,6 +76,17 @@ _MAX_OPEN_COMMAND_BYTES = 64 * 1024
 _MAX_PARTS = 2 * MAX_PARTS
 """Most services, checks and coordinates in one command. The loop looks each of them up before it
 proposes the command, which takes about 50 ms for this many."""
+
+
+class _Checked(NamedTuple):
+    """A write that has passed all checks."""
+
+    body: wire.Write
+    command: Command
+    raw: bytes
+    waiter: Waiter
+    now: float
+    before: Sequence[Command]
 
 
 class Writes:
@@ -148,26 +160,37 @@ class Writes:
             self._reads.after_read_index(waiter, partial(self._take_confirmed, token, body, command, waiter))
             return None
         self._require_space(command)
-        if isinstance(command, RegisterClient) and body.client:
+        special = _SPECIAL.get(type(command), _DEFAULT)
+        if body.client and not special.allows_client:
             raise InvalidError("a registration carries no client number")
         if not self._is_over(body) and not OPERATOR_WRITE.permission.granted(authorizer):
             self._duties.take_share(_changes(command), accessor)
-        if isinstance(command, Transaction):
+        if special.filters_result:
             waiter = waiter._replace(authorizer=authorizer)
         before = self._preceding(command, body, waiter, now)
-        if isinstance(command, FinishRestore | ForceLockRelease):
-            self._add(body, raw, waiter._replace(then=self._after_early_loss(waiter)), now, before)
-            self._duties.holders_lose_early()
-            return None
-        if isinstance(command, FollowKeys) and machine.begins_to_follow(command):
+        special.propose(self, _Checked(body, command, raw, waiter, now, before))
+        return None
+
+    def _propose_plain(self, write: _Checked) -> None:
+        self._add(write.body, write.raw, write.waiter, write.now, write.before)
+        for change in _changes(write.command):
+            if isinstance(change, Register):
+                self._duties.registered(change.node, write.now)
+
+    def _propose_revocation(self, write: _Checked) -> None:
+        """Propose a command that takes locks from their holders before their sessions expire."""
+        waiter = write.waiter._replace(then=self._after_early_loss(write.waiter))
+        self._add(write.body, write.raw, waiter, write.now, write.before)
+        self._duties.holders_lose_early()
+
+    def _propose_mirror(self, write: _Checked) -> None:
+        """Propose `FollowKeys`. For a new mirror, first check that its source can be read."""
+        body, command, raw, waiter, now, _ = write
+        if isinstance(command, FollowKeys) and self._node.machine.begins_to_follow(command):
             ask = partial(self._gateway.ask_itself, deadline=waiter.deadline, now=now)
             ask_source(command, ask, partial(self._follow, body, raw, waiter, now))
-            return None
-        self._add(body, raw, waiter, now, before)
-        for change in _changes(command):
-            if isinstance(change, Register):
-                self._duties.registered(change.node, now)
-        return None
+        else:
+            self._propose_plain(write)
 
     def _take_confirmed(
         self, token: str, body: wire.Write, command: Command, waiter: Waiter, now: float
@@ -302,6 +325,24 @@ class Writes:
             return
         entry = _unnumbered(self._duties.state_time(now, self._wall()), encode(command))
         self._proposals.add_own(entry, lambda: self._duties.refused(command))
+
+
+class _Special(NamedTuple):
+    """How the leader handles one type of command after authorizing it."""
+
+    propose: Callable[[Writes, _Checked], None] = Writes._propose_plain
+    allows_client: bool = True
+    filters_result: bool = False
+
+
+_DEFAULT = _Special()
+_SPECIAL: dict[type, _Special] = {
+    FinishRestore: _Special(Writes._propose_revocation),
+    FollowKeys: _Special(Writes._propose_mirror),
+    ForceLockRelease: _Special(Writes._propose_revocation),
+    RegisterClient: _Special(allows_client=False),
+    Transaction: _Special(filters_result=True),
+}
 
 
 def _unnumbered(state_time: int, command: bytes) -> bytes:
