@@ -29,6 +29,9 @@ SETTINGS: Mapping[str, str] = {
 }
 """Settings of servers and agents, in files and in environment variables."""
 
+SERVER_OPTIONS: Mapping[str, str] = {"--refill": "--resync"}
+"""Command-line options of `coordd`."""
+
 MODULES: Mapping[str, str] = {
     "coordd.client._async.kept": "coordd.client._async.ephemeral",
     "coordd.client._sync.kept": "coordd.client._sync.ephemeral",

@@ -199,16 +199,21 @@ ROOM_TO_ROOM = [
 
 # For each contract the imports it must notice.
 FORBIDDEN: dict[str, list[Import]] = {
-    "rooms": [
+    "packages": [
         *ROOM_TO_ROOM,
         Import("coordd.client", "coordd.transport.peers"),
         Import(room("raft"), "coordd.new_room"),
     ],
-    "words": [
+    "base": [
         Import(room("messages"), "coordd.settings.config"),
         Import("coordd.types", room("messages")),
         Import("coordd.errors", "coordd.settings.config"),
         Import("coordd.settings.config", room("messages")),
+    ],
+    "server-layers": [
+        Import("coordd.server.gateway", "coordd.server.requests.planted"),
+        Import("coordd.server.consensus.planted", "coordd.server.leader.planted"),
+        Import("coordd.server.rpc.planted", "coordd.server.peers.planted"),
     ],
     "programs": [
         Import("coordd_cli.planted", "coordd_agent.dns.planted"),
@@ -224,7 +229,7 @@ FORBIDDEN: dict[str, list[Import]] = {
         ]
     ],
     "direction": [Import(room("server"), "coordd_agent.planted"), Import("coordd.client", "coordd_cli.planted")],
-    "doors": [
+    "public-api": [
         Import(program, internal)
         for program in ("coordd_cli.commands.planted", "coordd_agent.dns.planted")
         for internal in [*map(room, ["raft", "state", "storage", "server"]), "coordd.transport.peers"]

@@ -21,7 +21,10 @@ from coordd.types import Index
 
 class Parts:
     def __init__(self, deps: Deps, machine: Machine, snapshots: Snapshots | None = None) -> None:
-        """Create the parts. `snapshots` replaces the usual ones for the node, in tests."""
+        """Create the parts. `snapshots` replaces the usual ones for the node, in tests.
+
+        The parts are built in dependency order. Each lambda closes a real cycle: for example, the node
+        needs the snapshots, which copy the node's state."""
         for own in (deps.settings.raft_advertised, deps.settings.client_advertised):
             deps.resolver.addresses(own)  # the first client will need the result
         self.snapshots = Snapshots(

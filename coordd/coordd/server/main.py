@@ -21,6 +21,7 @@ from pathlib import Path
 from types import FrameType
 from typing import TYPE_CHECKING
 
+from coordd.aliases import SERVER_OPTIONS
 from coordd.errors import ConfigError, CoorddError, InUseError, StorageError, UnsupportedError
 from coordd.processes.log_output import open_log, write_in_background
 from coordd.processes.process import begin, collect_seldom
@@ -85,8 +86,8 @@ def run(
     doubts = unknown_variables(ServerSettings, SERVER)
     if options.check:
         return _check(settings, doubts, with_files=not options.no_files)
-    if options.refill:
-        return _prepare_refill(settings)
+    if options.resync:
+        return _prepare_resync(settings)
     from coordd.server.daemon import Daemon
     from coordd.server.members.identity_check import require_own_name
     from coordd.server.runtime.autosize import fitted_to_disk, fitted_to_memory
@@ -128,17 +129,19 @@ def _parse(arguments: list[str]) -> argparse.Namespace:
         "--config",
         type=Path,
         metavar="FILE",
-        help=f"settings, see configs/server.toml; variables such as {SERVER}NAME win over it",
+        help=f"settings, see configs/server.toml; variables such as {SERVER}NAME override it",
     )
     parser.add_argument(
-        "--refill",
+        "--resync",
         action="store_true",
-        help="forget a damaged log, keeping what makes that safe, and end: at its next start the other servers refill it",
+        help="set a damaged log aside and exit; at the next start the server resyncs from the leader",
     )
+    for old, new in SERVER_OPTIONS.items():
+        parser.add_argument(old, dest=new.removeprefix("--"), action="store_true", help=argparse.SUPPRESS)
     parser.add_argument(
-        "--check", action="store_true", help="say what is wrong with the settings and their files, and end"
+        "--check", action="store_true", help="validate the settings and the files they name, and exit"
     )
-    parser.add_argument("--no-files", action="store_true", help="with --check: the settings alone, as on another host")
+    parser.add_argument("--no-files", action="store_true", help="with --check: skip the files, e.g. on another host")
     parser.add_argument("--log-format", choices=("text", "json"), help="overrides log_format of the file")
     options = parser.parse_args(arguments)
     if options.config is None and not is_given(SERVER):
@@ -184,8 +187,8 @@ def _faults(settings: ServerSettings, with_files: bool) -> Iterator[str]:
             yield str(error)
 
 
-def _prepare_refill(settings: ServerSettings) -> int:
-    """Set a damaged log aside, for `--refill`. Only an operator may order this, once."""
+def _prepare_resync(settings: ServerSettings) -> int:
+    """Set a damaged log aside, for `--resync`. This never happens automatically."""
     from coordd.storage.resync import KEPT, forget_log
 
     if settings.join is None and len(settings.servers) < 2:
