@@ -1,4 +1,4 @@
-"""Settings by which a server finds the others of its cluster. They are the same on all servers."""
+"""Settings for discovering the other servers of a cluster. They are the same on all servers."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -23,14 +23,14 @@ class JoinPortSettings:
     """Settings for servers that share a secret. They need no public keys of each other."""
 
     expect: int = setting(
-        "how many servers found the cluster: the first names in `join`; 0 where it exists already",
+        "how many servers bootstrap the cluster: the first names in `join`; 0 if it already exists",
         default=0,
         unit="servers",
         minimum=0,
         maximum=9,
     )
     join: JoinSettings | tuple[str, ...] | None = setting(
-        "the names of all servers; or, as a table, one server of a cluster that was founded with [[servers]]",
+        "the names of all servers; or, as a table, one server of a cluster that was bootstrapped with [[servers]]",
         default=None,
         form=SEED,
     )
@@ -56,7 +56,7 @@ class JoinPortSettings:
 
     @property
     def expected_names(self) -> tuple[str, ...]:
-        """Return the names of the servers that are to found the cluster."""
+        """Return the names of the servers that bootstrap the cluster."""
         return tuple(split_seed(seed)[0] for seed in self.seeds[: self.expect])
 
     @property

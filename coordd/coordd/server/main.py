@@ -138,9 +138,7 @@ def _parse(arguments: list[str]) -> argparse.Namespace:
     )
     for old, new in SERVER_OPTIONS.items():
         parser.add_argument(old, dest=new.removeprefix("--"), action="store_true", help=argparse.SUPPRESS)
-    parser.add_argument(
-        "--check", action="store_true", help="validate the settings and the files they name, and exit"
-    )
+    parser.add_argument("--check", action="store_true", help="validate the settings and the files they name, and exit")
     parser.add_argument("--no-files", action="store_true", help="with --check: skip the files, e.g. on another host")
     parser.add_argument("--log-format", choices=("text", "json"), help="overrides log_format of the file")
     options = parser.parse_args(arguments)

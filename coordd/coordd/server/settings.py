@@ -19,19 +19,19 @@ from coordd.settings.config import ADDRESS, NAME, PUBLIC_KEY, SERVER_ADDRESS, se
 KIB = 1024
 MIB = 1024 * KIB
 _HEARTBEATS_PER_ELECTION = 3
-"""Least number of heartbeats in an election timeout: one may be lost, and the next late."""
+"""Minimum number of heartbeats per election timeout: one may be lost, and the next late."""
 
 _NOTICE_SECONDS = 0.003
-"""Delay before a leader tells followers of a commit in a message of its own. The next append
-usually comes sooner and tells it. Followers lag by no more than this."""
+"""Delay before a leader sends a separate commit notification. The next append usually carries the
+commit index sooner. Followers lag by at most this delay."""
 
 
 def _several(settings: object, count: int, thing: str, interval: str, span: str) -> Iterator[tuple[str, str]]:
-    """Yield a conflict if a span of time has no room for so many intervals."""
-    each, found = getattr(settings, interval), getattr(settings, span)
-    if found < count * each:
-        minimum = f"{interval} is {each}, so at least {count * each} ms"
-        yield span, f"= {found}: must be at least {count} {thing}s: {minimum}"
+    """Yield a conflict if the setting `span` is shorter than `count` intervals."""
+    period, duration = getattr(settings, interval), getattr(settings, span)
+    if duration < count * period:
+        minimum = f"{interval} is {period}, so at least {count * period} ms"
+        yield span, f"= {duration}: must be at least {count} {thing}s: {minimum}"
 
 
 @table
@@ -39,10 +39,10 @@ class RaftSettings:
     """[raft]: timing, flow control, and when the log is compacted."""
 
     heartbeat_ms: int = setting(
-        "how often a leader says that it leads", default=60, unit="ms", minimum=10, maximum=5_000
+        "interval between the leader's heartbeats", default=60, unit="ms", minimum=10, maximum=5_000
     )
     election_ms: int = setting(
-        "least base of the election timeout, which is drawn from one to two times that; the same on all servers; to lower"
+        "minimum election timeout, randomized to between one and two times this; the same on all servers; to lower"
         " it, keep each server down for the old value before it starts with the new one",
         default=300,
         unit="ms",
@@ -50,14 +50,14 @@ class RaftSettings:
         maximum=60_000,
     )
     election_max_ms: int = setting(
-        "what that base may grow to where the network or the disks are measured to be slow",
+        "upper bound to which election_ms grows when the network or disks are slow",
         default=3_000,
         unit="ms",
         minimum=50,
         maximum=60_000,
     )
     priority: int = setting(
-        "servers of higher priority lead rather, as soon as they have caught up; none is preferred where it is equal",
+        "leadership moves to a server of higher priority once it has caught up",
         default=100,
         unit="points",
         minimum=0,
@@ -74,17 +74,21 @@ class RaftSettings:
         "entries in one message to a follower", default=256 * KIB, unit="bytes", minimum=KIB, maximum=4 * MIB
     )
     max_inflight_messages: int = setting(
-        "messages with entries under way to one follower, at most; fewer where more would queue",
+        "maximum append messages in flight to one follower; fewer if they would queue",
         default=64,
         unit="messages",
         minimum=1,
         maximum=1_024,
     )
     max_inflight_bytes: int = setting(
-        "entries under way to one follower, at most", default=4 * MIB, unit="bytes", minimum=KIB, maximum=256 * MIB
+        "maximum size of entries in flight to one follower",
+        default=4 * MIB,
+        unit="bytes",
+        minimum=KIB,
+        maximum=256 * MIB,
     )
     max_uncommitted_bytes: int = setting(
-        "writes taken but not yet committed; above it clients are told to try again",
+        "writes accepted but not yet committed; above it clients are told to try again",
         default=16 * MIB,
         unit="bytes",
         minimum=2 * MIB,
@@ -94,37 +98,41 @@ class RaftSettings:
         "newest entries kept in memory", default=32 * MIB, unit="bytes", minimum=MIB, maximum=4096 * MIB
     )
     compact_after_entries: int = setting(
-        "applied entries behind which the log is cut", default=10_000, unit="entries", minimum=10, maximum=10_000_000
+        "applied entries after which the log is compacted",
+        default=10_000,
+        unit="entries",
+        minimum=10,
+        maximum=10_000_000,
     )
     compact_after_bytes: int = setting(
-        "size that the log may have; it is cut when half of that is new, if that comes first",
+        "maximum size of the log; it is compacted when half of that is new, if that comes first",
         default=64 * MIB,
         unit="bytes",
         minimum=64 * KIB,
         maximum=16_384 * MIB,
     )
     trailing_entries: int = setting(
-        "entries that a cut leaves for slow followers, or fewer that take half of compact_after_bytes",
+        "entries that compaction keeps for slow followers, up to half of compact_after_bytes",
         default=5_000,
         unit="entries",
         minimum=0,
         maximum=10_000_000,
     )
     snapshot_chunk_bytes: int = setting(
-        "one piece of a snapshot on its way to a follower",
+        "size of a snapshot chunk sent to a follower",
         default=512 * KIB,
         unit="bytes",
         minimum=4 * KIB,
         maximum=4 * MIB,
     )
     snapshot_credits: int = setting(
-        "pieces of a snapshot under way at once", default=8, unit="pieces", minimum=1, maximum=64
+        "snapshot chunks in flight at once", default=8, unit="pieces", minimum=1, maximum=64
     )
     snapshot_receivers: int = setting(
         "followers that are sent a snapshot at once; others wait", default=2, unit="followers", minimum=1, maximum=64
     )
     snapshot_mib_per_s: int = setting(
-        "rate at which snapshots are copied, sent and verified beside the daily work",
+        "rate at which snapshots are copied, sent and verified in the background",
         default=64,
         unit="MiB/s",
         minimum=1,
@@ -146,14 +154,14 @@ class StorageSettings:
     """[storage]: how large files may become, and how far the durable state may lag behind the log."""
 
     wal_limit_bytes: int = setting(
-        "size of a write-ahead log at which it is moved into its database",
+        "size of a write-ahead log at which it is checkpointed into its database",
         default=16 * MIB,
         unit="bytes",
         minimum=MIB,
         maximum=1024 * MIB,
     )
     reserve_mib: int = setting(
-        "space held back for the day on which the disk is full, so that what is under way still fits; on a small disk an"
+        "space reserved so that writes in progress still fit when the disk fills up; on a small disk an"
         " eighth of it; 0 for none; writes are refused while there is no room for it",
         default=64,
         unit="MiB",
@@ -161,7 +169,7 @@ class StorageSettings:
         maximum=65_536,
     )
     state_checkpoint_ms: int = setting(
-        "how often the state is made durable; a restart applies again what came later",
+        "how often the state is made durable; a restart replays later entries",
         default=10_000,
         unit="ms",
         minimum=100,
@@ -182,7 +190,7 @@ class StorageSettings:
         maximum=65_536,
     )
     scrub_interval_s: int = setting(
-        "how often the state's file is read again, to find bytes that have changed by themselves",
+        "how often the state file is scrubbed to detect silent corruption",
         default=60,
         unit="s",
         minimum=1,
@@ -202,14 +210,14 @@ class ClientSettings:
     """[clients]: how long the cluster waits for clients and nodes that are silent."""
 
     expiry_s: int = setting(
-        "silence after which a client's numbered writes are forgotten",
+        "silence after which a client's deduplicated writes are forgotten",
         default=3_600,
         unit="s",
         minimum=10,
         maximum=604_800,
     )
     heartbeat_interval_ms: int = setting(
-        "how often an agent says that its node lives; grows by itself with the number of nodes",
+        "interval between an agent's heartbeats; grows automatically with the number of nodes",
         default=1_000,
         unit="ms",
         minimum=100,
@@ -255,7 +263,7 @@ class LimitSettings:
         "longest wait of a blocking read", default=600_000, unit="ms", minimum=1_000, maximum=3_600_000
     )
     watch_idle_ms: int = setting(
-        "silence of a client after which its subscriptions end",
+        "silence of a client after which its subscriptions expire",
         default=30_000,
         unit="ms",
         minimum=25_000,
@@ -294,7 +302,7 @@ class ServerSettings(JoinPortSettings):
     )
     cluster_name: str = setting("the cluster's name, the same on all servers", form=NAME)
     data_dir: Path = setting(
-        "folder for log, state and identity, this server's alone; in a volume of another user, its folder `server`",
+        "directory for this server's log, state and identity; in another user's volume, its subdirectory `server`",
         default=Path("/var/lib/coordd"),
     )
     key_file: Path = setting(
@@ -321,38 +329,36 @@ class ServerSettings(JoinPortSettings):
         form=ADDRESS,
     )
     zone: str = setting(
-        "what fails together with this server: a room, a rack, a provider's zone; standbys are chosen so that the voters are"
+        "this server's failure domain, such as a rack or an availability zone; standbys are chosen so that the voters are"
         " in different ones",
         default="",
         form=NAME,
     )
     bootstrap: bool = setting(
-        "found the cluster of [[servers]] at the first start, instead of by `coordctl operator raft bootstrap`",
+        "bootstrap the cluster of [[servers]] at the first start, instead of by `coordctl operator raft bootstrap`",
         default=False,
     )
     admit: bool = setting(
-        "take in servers that know the secret: new ones as standbys, and those that have lost their disks in their old place; the"
+        "admit servers that know the secret: new ones as standbys, and those that have lost their disks in their old place; the"
         " first leader gives this to the cluster, and later `Admit` of /v1/operator/autopilot/configuration changes "
         "it; whoever has the secret can then get a copy of all data",
         default=False,
     )
-    log_format: str = setting("how log lines look", default="text", choices=("text", "json"))
-    log_level: str = setting(
-        "the least important lines to log", default="info", choices=("debug", "info", "warning", "error")
-    )
+    log_format: str = setting("format of log lines", default="text", choices=("text", "json"))
+    log_level: str = setting("minimum level to log", default="info", choices=("debug", "info", "warning", "error"))
     raft: RaftSettings = setting("timing and flow of consensus", default=RaftSettings())
     storage: StorageSettings = setting("files", default=StorageSettings())
     clients: ClientSettings = setting("silence of clients and nodes", default=ClientSettings())
     limits: LimitSettings = setting("limits", default=LimitSettings())
     audit: AuditSettings = setting("the audit log", default=AuditSettings())
     servers: tuple[ServerEntry, ...] = setting(
-        "the servers that found the cluster, this one among them, the same list in the same words on each; a server "
+        "the servers that bootstrap the cluster, including this one; the list must be identical on each; a server "
         "that joins a running cluster has [join] in place of it",
         default=(),
     )
     moved: tuple[MovedServer, ...] = setting(
-        "members that are reached elsewhere, or by another key, than the cluster's own configuration says: for when "
-        "so many addresses have changed, or key pairs were lost, at once that no majority finds together; put the "
+        "members that are at another address, or have another key, than the cluster's configuration says: for when "
+        "so many addresses have changed, or key pairs were lost, at once that no quorum can form; put the "
         "same entries into every server's file, start them, make them permanent by `coordctl operator raft move-peer`"
         " and `change-key`, and remove them",
         default=(),
@@ -373,12 +379,13 @@ class ServerSettings(JoinPortSettings):
 
     @property
     def log_names(self) -> dict[str, str]:
-        """Return what each line of the log says about this server."""
+        """Return the fields that identify this server in each log line."""
         return {"name": self.name}
 
     @property
     def raft_advertised(self) -> str:
-        """Return the address for other servers. With 0.0.0.0 they find it out by themselves."""
+        """Return the address advertised to other servers. For 0.0.0.0 they use the address they
+        see."""
         return self.raft_advertise or self._listed("raft_address") or self.raft_address
 
     @property
@@ -387,8 +394,8 @@ class ServerSettings(JoinPortSettings):
         return self.client_advertise or self._listed("client_address") or self.client_address
 
     def _listed(self, field: str) -> str:
-        """Return the address that [[servers]] has for this server, or "". It is also "" if both
-        that and the one to listen at are numeric, because then they must be the same."""
+        """Return this server's address in [[servers]], or "". Also return "" if that address and
+        the listen address are both numeric, because they must then be equal."""
         own = next((getattr(entry, field) for entry in self.servers if entry.name == self.name), "")
         return "" if not own or (_is_fixed(own) and _is_fixed(getattr(self, field))) else own
 
@@ -414,12 +421,12 @@ class ServerSettings(JoinPortSettings):
                 yield from _repeated("servers", field, (getattr(entry, field) for entry in self.servers))
 
     def _unreachable(self) -> Iterator[tuple[str, str]]:
-        told = [("raft_advertise", self.raft_advertise), ("client_advertise", self.client_advertise)]
+        advertised = [("raft_advertise", self.raft_advertise), ("client_advertise", self.client_advertise)]
         for number, entry in enumerate(self.servers):
-            told += [
+            advertised += [
                 (f"servers[{number}].{field}", getattr(entry, field)) for field in ("raft_address", "client_address")
             ]
-        for key, address in told:
+        for key, address in advertised:
             if address and means_all(address):
                 yield key, f"= {address!r}: means every address of a host; name the one that others reach"
 
