@@ -35,15 +35,15 @@ T = TypeVar("T")
 
 
 class AsyncClient(AsyncRequests):
-    """A client for asyncio. It connects in the background and keeps trying. Each call has its own
+    """An asyncio client. It connects and reconnects in the background. Each call has its own
     timeout.
 
     - `servers`: any of the cluster's servers, as `host:port@KEY`.
-    - `agent`: the path of the socket of this host's agent, instead of `servers`.
-    - `datacenter`: a joined datacenter that is asked in place of this one. `token` is one of there.
+    - `agent`: the socket path of the local agent, instead of `servers`.
+    - `datacenter`: forward requests to this remote datacenter. `token` must be valid there.
     - `on_servers`: called with the known servers whenever they change.
-    - `other_keys`: a second public key by numeric address. It is tried if the server does not have
-      the one in `servers`.
+    - `other_keys`: fallback public keys by numeric address, tried if a server rejects the key in
+      `servers`.
 
     Raises: ConfigError if the servers are malformed.
     """
@@ -82,7 +82,7 @@ class AsyncClient(AsyncRequests):
         self._timer_at = 0.0
         self._soon = False
         self._woken: list[Connection] = []
-        """Connections whose descriptors have reported something since the last turn."""
+        """Connections whose descriptors became ready since the last iteration."""
         self._closed = False
         self._is_inherited = False
         self.renewer = AsyncRenewer(self.start)
@@ -109,7 +109,7 @@ class AsyncClient(AsyncRequests):
 
     @property
     def token(self) -> str:
-        """The token of requests that name none. A subscription keeps the token with which it began."""
+        """The default token for requests. A subscription keeps the token it was created with."""
         return self._core.first.token
 
     @token.setter
@@ -123,8 +123,8 @@ class AsyncClient(AsyncRequests):
 
     @property
     def cluster_id(self) -> str:
-        """Return the id of the cluster, or "" before a server has told it. A program that has kept it from
-        its last run can set it: then a single server of another cluster is not believed."""
+        """The cluster id, or "" until a server has reported it. Set it to the id saved from an
+        earlier run to keep a single server of another cluster from being trusted."""
         return self._core.first.servers.cluster_id
 
     @cluster_id.setter
@@ -138,7 +138,7 @@ class AsyncClient(AsyncRequests):
         self._turn_soon()
 
     def close(self) -> None:
-        """Close the connections. Open calls and subscriptions end with TransportError."""
+        """Close the connections. Pending calls and subscriptions fail with TransportError."""
         if self._closed:
             return
         self._closed = True
@@ -151,8 +151,8 @@ class AsyncClient(AsyncRequests):
             self._closed = self._is_inherited = True
 
     def _leave_loop(self) -> None:
-        """Close the connections, and end open calls and subscriptions. If the loop is closed,
-        nobody waits for them any more."""
+        """Close the connections, and fail pending calls and subscriptions unless their event loop
+        is already closed."""
         calls, subscriptions = self._core.abandon(), self._core.abandon_subscriptions()
         if self._loop is not None and not self._loop.is_closed():
             if self._timer is not None:
@@ -196,22 +196,21 @@ class AsyncClient(AsyncRequests):
             del call, future  # its exception refers to this frame: the cycle would keep the request in memory
 
     def start(self, ask: ClientRequest[T]) -> "asyncio.Future[T]":
-        """Begin a request and return its future, which is done by the request's deadline.
-        Cancelling the future ends the waiting, but the request may still take effect."""
+        """Start a request and return its future, which completes by the request's deadline. A
+        cancelled request may still take effect."""
         return self._begin().create_task(self.ask(ask))
 
     def send(self, body: Body, *, token: str, timeout: float) -> "asyncio.Future[ReplyBody]":
-        """Begin a request and return the future of its reply, without the cost of a task. A write
-        without a number gets one, so that it can be repeated if a server does not answer. Raises:
-        BusyError, TransportError."""
+        """Start a request and return a future for its reply, without the cost of a task. A write
+        gets a sequence number if it has none, so that it can be retried. Raises: BusyError,
+        TransportError."""
         future: asyncio.Future[ReplyBody] = self._begin().create_future()
         self._submit(body, future, token, timeout)
         return future
 
     def post(self, body: Body, then: Callable[[ReplyBody | CoorddError], None], *, token: str, timeout: float) -> None:
-        """Do the same as `send`, but call `then` with the reply, or with the error instead of it.
-        That takes no further turn of the loop. Raises: BusyError, TransportError. `then` is not
-        called after that."""
+        """Like `send`, but call `then` with the reply or error, which saves a loop iteration.
+        Raises: BusyError or TransportError, in which case `then` is never called."""
         self._begin()
         self._submit(body, then, token, timeout)
 
@@ -224,8 +223,8 @@ class AsyncClient(AsyncRequests):
         self._turn_soon()
 
     async def keepalive(self, timeout: float) -> None:  # noqa: ASYNC109  it travels with the request
-        """Return if the server that would take new subscriptions says that its state is current.
-        Raises: as `ask`; NotFoundError also if this client has no subscription there yet."""
+        """Check that the server that would take new subscriptions is up to date. Raises: as `ask`;
+        also NotFoundError if this client has no subscription there yet."""
         server = self._core.first.servers.choose(settings.clock(), leading=False)
         if server is None:
             raise NoLeaderError("no server can be reached")
@@ -298,7 +297,7 @@ class AsyncClient(AsyncRequests):
             self._loop.remove_reader(connection.poll_target)
 
     def _turn_soon(self) -> None:
-        """Plan one turn for all requests that are made in this pass of the loop."""
+        """Schedule one `_turn` for all requests made in this loop iteration."""
         if not self._soon and self._loop is not None and not self._closed:
             self._soon = True
             self._loop.call_soon(self._turn)
@@ -324,9 +323,9 @@ class AsyncClient(AsyncRequests):
         self._set_timer(self._loop)
 
     def _set_timer(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Make sure that a turn runs at the next deadline. A timer that comes too early is kept:
-        nearly every request moves the deadline, and setting the timer anew each time would cost
-        more than one needless turn."""
+        """Ensure that `_turn` runs by the next deadline. A timer that fires too early is kept:
+        nearly every request moves the deadline, and resetting the timer each time costs more than a
+        spurious wakeup."""
         deadline = self._links.next_deadline if self._links is not None else None
         if deadline is None or (self._timer is not None and self._timer_at <= deadline):
             return
@@ -357,5 +356,5 @@ class AsyncClient(AsyncRequests):
             try:
                 context(result)
             except Exception as error:  # the other calls must still end
-                told = {"message": f"{context} has failed", "exception": error}
-                asyncio.get_running_loop().call_exception_handler(told)
+                details = {"message": f"{context} has failed", "exception": error}
+                asyncio.get_running_loop().call_exception_handler(details)

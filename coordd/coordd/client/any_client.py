@@ -1,4 +1,4 @@
-"""What `Client` and `HttpClient` have in common. Both are for programs with threads."""
+"""The common interface of the synchronous clients, `Client` and `HttpClient`."""
 
 from abc import abstractmethod
 from collections.abc import Callable

@@ -28,9 +28,9 @@ _CHUNK_SECONDS = 30.0
 
 
 def save(writer: ArchiveWriter, *, stale: bool = False, whole: bool = False) -> Steps[ArchiveInfo]:
-    """Pass the current state to the writer, portion by portion. With `stale`, any server may
-    answer. With `whole`, the archive is complete enough to apply entries of the log to it. Raises:
-    RequestError; NotFoundError if the leader changed meanwhile."""
+    """Stream the current state to `writer` in chunks. With `stale`, any server may answer. With
+    `whole`, the archive includes everything needed to replay log entries on it. Raises:
+    RequestError; NotFoundError if the leader changed in the meantime."""
     chunk: StatePortion = yield _chunk(SaveRequest(stale=stale, whole=whole))
     writer.cluster_id = chunk.cluster_id
     number = 0
@@ -72,7 +72,7 @@ def _clear() -> Steps[None]:
 
 
 def _clear_if_possible() -> Steps[None]:
-    """Delete the uploaded portions. If that fails, the leader deletes them later."""
+    """Delete the uploaded chunks. If that fails, the leader deletes them later."""
     try:
         yield from _clear()
     except CoorddError:

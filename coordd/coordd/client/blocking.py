@@ -52,7 +52,7 @@ class Subscribed:
         self.ended = False
 
     def close(self) -> None:
-        """End the subscription. After this returns no callback begins, but one may still be
+        """Cancel the subscription. No callback starts after this returns, but one may still be
         running."""
         self.ended = True
         with suppress(TransportError):  # the client is closed, which has ended the subscription
@@ -69,15 +69,15 @@ class Subscribed:
 
 
 class Client(AnyClient):
-    """A client for threads. It connects in the background and keeps trying. Each call has its own
-    timeout.
+    """A thread-safe synchronous client. It connects and reconnects in the background. Each call has
+    its own timeout.
 
     - `servers`: any of the cluster's servers, as `host:port@KEY`.
-    - `agent`: the path of the socket of this host's agent, instead of `servers`.
-    - `datacenter`: a joined datacenter that is asked in place of this one. `token` is one of there.
+    - `agent`: the socket path of the local agent, instead of `servers`.
+    - `datacenter`: forward requests to this remote datacenter. `token` must be valid there.
 
-    Raises: ConfigError if the servers are malformed, or if gevent or eventlet has replaced the
-    threads of this process.
+    Raises: ConfigError if the servers are malformed, or if gevent or eventlet has monkey-patched
+    threading.
     """
 
     def __init__(
@@ -108,7 +108,7 @@ class Client(AnyClient):
         self._wakeup = Wakeup()
         self._poller.register(self._wakeup)
         self._woken: Collection[object] = ()
-        """What has ended the last wait: connections, or the wakeup of another thread."""
+        """The objects that were ready in the last poll: connections, or the wakeup."""
         self._inbox: deque[Callable[[float], None]] = deque()
         self._views: queue.SimpleQueue[tuple[Subscribed, View | CoorddError] | None] = queue.SimpleQueue()
         self._views_thread: threading.Thread | None = None
@@ -132,7 +132,7 @@ class Client(AnyClient):
         return frozenset(self._core.first.servers.up)
 
     def close(self) -> None:
-        """Close the connections. Open calls and subscriptions end with TransportError."""
+        """Close the connections. Pending calls and subscriptions fail with TransportError."""
         for farewell in self._core.farewells() if not self._closing and self._thread.is_alive() else []:
             with suppress(CoorddError):
                 self.ask(farewell)
@@ -149,8 +149,8 @@ class Client(AnyClient):
         self._lock = threading.Lock()  # a thread that the child lacks may have held it
 
     def start(self, ask: ClientRequest[T]) -> "Future[T]":
-        """Begin a request and return its future, which is done by the request's deadline.
-        Cancelling the future ends the waiting, but the request may still take effect."""
+        """Start a request and return its future, which completes by the request's deadline. A
+        cancelled request may still take effect."""
         return self._start(ask, None)
 
     def _start(self, ask: ClientRequest[T], ended: Callable[["Future[T]"], None] | None) -> "Future[T]":
@@ -185,8 +185,8 @@ class Client(AnyClient):
     def ask(self, ask: ClientRequest[T]) -> T:
         """Send a request and return its result. Raises: a RequestError, or TransportError if the
         client was closed or the reply has the wrong type."""
-        # A signal's handler may raise an exception here at any moment. In the Python code of the future's condition it would
-        # leave the condition's lock taken, and the client's thread would wait for that for ever.
+        # A signal handler may raise here at any moment. Inside the Python code of the future's
+        # condition, that would leave its lock held and deadlock the client's thread.
         ended = threading.Lock()
         ended.acquire()
         future = self._start(ask, lambda _: ended.release())
@@ -205,9 +205,9 @@ class Client(AnyClient):
         """Call `callback` with the query's result, and again after each change. One thread runs the
         callbacks of all subscriptions.
 
-        After a lost connection the subscription goes on with the whole result. It ends when the
-        callback gets an error: a RequestError if the server has ended it, or a TransportError if
-        the client was closed.
+        After a reconnect the subscription resumes with the full result. An error passed to the
+        callback is final: a RequestError if the server cancelled the subscription, or a
+        TransportError if the client was closed.
         """
         request_types.require_readable(Read(query))
         subscribed = Subscribed(self, callback)
@@ -260,8 +260,8 @@ class Client(AnyClient):
             self._shut_down(failure)
 
     def _shut_down(self, failure: TransportError) -> None:
-        """End everything that is still open. Work that was handed over before is begun first, so
-        that it ends in the same way."""
+        """Fail all pending calls and subscriptions. Work still in the inbox is started first, so
+        that it fails the same way."""
         while self._inbox:
             self._inbox.popleft()(settings.clock())
         self._deliver()  # results that were ready when a turn failed
@@ -317,8 +317,8 @@ def show(callback: Callable[[View | CoorddError], None], view: View | CoorddErro
 
 
 def _require_threads() -> None:
-    """Raise ConfigError if gevent or eventlet has replaced threads by coroutines, all of which
-    would stand still while the client waits for sockets."""
+    """Raise ConfigError if gevent or eventlet has replaced threads with greenlets, which would all
+    block while the client polls its sockets."""
     library = (getattr(_thread.start_new_thread, "__module__", None) or "").partition(".")[0]
     if library in ("gevent", "eventlet"):
         keep = "monkey.patch_all(thread=False)" if library == "gevent" else "monkey_patch(thread=False)"

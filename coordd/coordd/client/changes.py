@@ -1,7 +1,7 @@
-"""Following the changes of keys: each change once and in order, from any index on. No I/O.
+"""Watching keys: every change exactly once and in order, from any index. No I/O.
 
-`begin` returns the index to start from. `Following` then reads the servers' history of changes page
-by page, with blocking reads at its end.
+`begin` returns the start index. `Following` then pages through the key history, and uses blocking
+queries once it has caught up.
 """
 
 from collections.abc import Iterator
@@ -29,18 +29,18 @@ class Changes:
     """All changes made by one write."""
 
     index: Index
-    """The index of the write. To go on after it, pass it as `since`."""
+    """The index of the write. Pass it as `since` to resume after it."""
     events: tuple[KvEvent, ...]
     """The changes in order."""
     cluster: str = ""
-    """Id of the cluster in which the index counts."""
+    """Id of the cluster to which the index belongs."""
 
 
 def begin(prefix: str, since: Index | Changes | None) -> Steps[Index | Changes]:
-    """Return the position to start from. Switches the history on, unless an operator has decided
-    about it before. Raises: HistoryOffError if an operator has switched it off."""
+    """Return the start position. Enable key history unless an operator has already configured it.
+    Raises: HistoryOffError if an operator has disabled it."""
     try:
-        found = yield request_types.read(ListKvEvents(prefix, prefix_end(prefix), BEHIND_ALL))
+        result = yield request_types.read(ListKvEvents(prefix, prefix_end(prefix), BEHIND_ALL))
     except HistoryOffError:
         done = yield request_types.write(SetHistory(first_use=True))
         if not request_types.expect(done, Done).ok:
@@ -48,8 +48,8 @@ def begin(prefix: str, since: Index | Changes | None) -> Steps[Index | Changes]:
                 "an operator has switched the history of keys off: `coordctl operator history on`"
             ) from None
         return done.index if since is None else since
-    now = request_types.expect(found.value, KvEvents).revision
-    return cluster_of(found.index) * INDEXES + now if since is None else since
+    now = request_types.expect(result.value, KvEvents).revision
+    return cluster_of(result.index) * INDEXES + now if since is None else since
 
 
 class Following:
@@ -58,7 +58,7 @@ class Following:
     def __init__(self, prefix: str, since: Index | Changes, *, previous: bool) -> None:
         index, self._cluster_id = (since.index, since.cluster) if isinstance(since, Changes) else (since, "")
         self._cluster, revision = divmod(index, INDEXES)
-        """The cluster that counts these revisions, see `homes.cluster_of`."""
+        """The number of the cluster to which the revisions belong; see `routing.cluster_of`."""
         self._query = ListKvEvents(prefix, prefix_end(prefix), revision, previous=previous)
         self._index: Index = 0
         """Index of the last answer, for a blocking read. 0 if there may be more events already."""
@@ -67,16 +67,16 @@ class Following:
 
     @property
     def cluster_id(self) -> str:
-        """The id of the cluster that counts the indexes, or "" before the first page."""
+        """The id of the cluster to which the indexes belong, or "" before the first page."""
         return self._cluster_id
 
     def next(self) -> ClientRequest[ReadResult]:
         return request_types.read(self._query, index=self._index, wait=_WAIT_SECONDS)
 
     def take(self, answer: ReadResult) -> Iterator[Changes]:
-        """Return the changes on a page. Those of a write that continues on the next page are held
-        back. Raises: FutureError if the cluster has not reached the index that was given as the
-        start; CompactedError if the keys are in another cluster now."""
+        """Yield the changes on a page, holding back a write that continues on the next page.
+        Raises: FutureRevisionError if the cluster has not reached the start index; CompactedError
+        if the keys are now in another cluster."""
         page = request_types.expect(answer.value, KvEvents)
         first = cluster_of(answer.index) * INDEXES
         if (moved := first != self._cluster * INDEXES) or page.is_of_another(self._cluster_id):
@@ -89,8 +89,8 @@ class Following:
                 f"the cluster has reached index {page.applied}, not {self._query.revision}: was it founded anew?"
             )
         writes = groupby((*self._open, *page.events), lambda event: event.revision)
-        found = [(index, tuple(events)) for index, events in writes]
-        self._open = found.pop()[1] if page.place and found and found[-1][0] == page.revision else ()
+        batches = [(index, tuple(events)) for index, events in writes]
+        self._open = batches.pop()[1] if page.place and batches and batches[-1][0] == page.revision else ()
         self._query = replace(self._query, revision=max(page.revision, self._query.revision), place=page.place)
         self._index = 0 if page.more else answer.index
-        yield from (Changes(first + index, events, self._cluster_id) for index, events in found)
+        yield from (Changes(first + index, events, self._cluster_id) for index, events in batches)

@@ -1,27 +1,26 @@
-"""The protocol of a client, without sockets, threads or a clock.
+"""The client protocol as a sans-I/O state machine: no sockets, threads or clock.
 
-The core talks to one cluster. `groups.py` has one for each cluster in which a client's keys live,
-and `links.py` carries out what a core wants. One request looks like this:
+A core talks to one cluster. `groups.py` keeps one core per cluster that holds the client's keys,
+and `links.py` does their I/O. One request looks like this:
 
-    call = core.new_call(body, now, timeout=10)    # the application asks for something
+    call = core.new_call(body, now, timeout=10)    # the application makes a request
     core.start(call, now)
     core.connected("192.0.2.1:8311", now)          # a connection to one of `targets` is up
     for send in core.take_sends(now): ...          # frames to be sent
     core.received("192.0.2.1:8311", frame, now)    # the reply arrives
     core.take_completed()                          # [(call, reply or error)]
 
-`now` is in seconds, from a clock that never goes back and counts the time in which the host is
-suspended. `tick` must be called at `next_deadline`.
+`now` is in seconds, from a monotonic clock that includes time spent suspended. `tick` must be
+called at `next_deadline`.
 
-`exchange.py` repeats requests and decides how calls end. Besides that, the core sends requests of
-its own:
+`exchange.py` retries requests and decides their outcome. The core also sends internal requests:
 
-- It registers the client before the first write that needs a number (`sequencing.py`).
+- It registers the client before the first deduplicated write (`sequencing.py`).
 - It renews that registration and the subscriptions every 10 s.
-- It asks for the list of servers every 30 s, and sooner if a server names an unknown leader.
+- It refreshes the server list every 30 s, and sooner if a server names an unknown leader.
 - It moves subscriptions to another server when theirs is lost (`subscriptions.py`).
-- It probes a server that holds blocking reads or subscriptions after 2 s of silence. They move to
-  another server if the probe gets no response: a host that vanishes closes no connection.
+- It probes a server that holds blocking reads or subscriptions after 2 s of silence, and moves them
+  if the probe gets no response: a host that vanishes closes no connection.
 """
 
 import math
@@ -80,11 +79,11 @@ PATIENCE_SECONDS = 1.0
 
 _REGISTER_SECONDS = 5.0
 _REGISTER_PAUSE_SECONDS = 600.0
-"""Time after a refused registration in which writes that can do without a number don't ask for one.
-If the servers have no room for another client, each attempt costs such a write up to
-`_REGISTER_SECONDS`."""
+"""How long after a rejected registration writes with `or_once` skip registering. While the servers
+are at their client limit, each attempt delays such a write by up to `_REGISTER_SECONDS`."""
 _REGISTER_DENIED_SECONDS = 30.0
-"""The same after a denial, which costs a write one round trip. The token may be created later."""
+"""The same after a permission error, which costs a write one round trip. The token may be created
+later."""
 _PROBE_IDLE_SECONDS = 2.0
 _KEEPALIVE_SECONDS = 10.0
 _KEEPALIVE_PATIENCE = 3.0
@@ -93,8 +92,8 @@ _CURRENT_SECONDS = 5.0
 _LIST_SECONDS = 30.0
 _LIST_HURRY_SECONDS = 0.5
 _LIST_LEADERLESS_SECONDS = 2.0
-"""Longest pause between requests for the list of servers while it names no leader and none of its
-servers can be reached."""
+"""Maximum backoff for server list requests while the list names no leader and no listed server is
+reachable."""
 _SUBSCRIBE_PAUSE = 0.25
 _LONGEST_SUBSCRIBE_PAUSE = 4.0
 _REFUSALS_TO_TELL = 8
@@ -124,7 +123,7 @@ class ClientCore:
         other_keys: Mapping[str, str] = MappingProxyType({}),
         datacenter: str = "",
     ) -> None:
-        """With a `datacenter`, the servers pass all requests of the application on to that one."""
+        """With a `datacenter`, the servers forward all of the application's requests to it."""
         self.datacenter = datacenter
         self.servers = ServerList(seeds, rng, other_keys)
         self._token = token
@@ -145,14 +144,15 @@ class ClientCore:
         """Messages for the log. The shell takes them out."""
         self._registering = False
         self._unregistered_until = now
-        """Until then, calls with `or_once` go without a number: a registration was refused."""
+        """After a rejected registration, calls with `or_once` are sent without deduplication until
+        this time."""
         self._registration_error = ""
         self._logged_unregistered = False
         # An agent forwards everything, so the servers' addresses are not needed.
         self._list_at = math.inf if self.servers.agent else now
         self._listed_at = now - _LIST_SECONDS
         self._list_pause = _LIST_HURRY_SECONDS
-        """Pause between requests for the list while none of its servers can be reached. Doubles."""
+        """Backoff for server list requests while no listed server is reachable."""
         self._keepalive_at = now + _KEEPALIVE_SECONDS
         self._doubt = Doubt()
         self._heard_at: dict[str, float] = {}
@@ -190,15 +190,15 @@ class ClientCore:
         server: str = "",
         context: object = None,
     ) -> Call:
-        """Return a call for `start`. It ends after `timeout` seconds at the latest.
+        """Create a call for `start`. It completes within `timeout` seconds.
 
-        - `patience`: seconds without an answer after which another server is tried as well.
-        - `numbered`: give this write a number, so that it can be repeated safely.
-        - `or_once`: if the servers refuse to register this client, send the write once, without a
-          number.
-        - `server`: ask only this server, and wait for it until the timeout.
+        - `patience`: seconds without a reply before the request is hedged to another server.
+        - `numbered`: deduplicate this write by a sequence number, so that it can be retried safely.
+        - `or_once`: if the servers reject this client's registration, send the write once, without
+          deduplication.
+        - `server`: use only this server, and wait for it until the timeout.
 
-        Raises: BusyError if too many calls are under way.
+        Raises: BusyError if too many calls are in flight.
         """
         if self._exchange.open >= (MAX_CALLS if token is None else MAX_CALLS - OWN_CALLS):
             raise BusyError("too many requests of this client are under way; wait for some to end")
@@ -229,11 +229,15 @@ class ClientCore:
             self._exchange.dispatch(call, now)
 
     def cancel(self, call: Call) -> bool:
-        """End a call; its request may still take effect. Returns False if it has ended already."""
+        """Cancel a call, whose request may still take effect. Return False if it has already
+        finished."""
         is_open = not call.finished
         waits = isinstance(call.body, Read) and call.body.waits
         if is_open and (waits or call.datacenter or isinstance(call.body, Elsewhere)):
-            for request, server in call.attempts.items():  # otherwise its place there is taken until the wait is over
+            for (
+                request,
+                server,
+            ) in call.attempts.items():  # otherwise it occupies a slot on the server until its wait expires
                 end = Unsubscribe(0, request)
                 self._exchange.say(server, end, call.token, self._exchange.next_request(), call.deadline)
         self._own.pop(call, None)
@@ -246,16 +250,15 @@ class ClientCore:
         return self._numbering.client if self.servers.up else 0
 
     def abandon(self) -> list[Call]:
-        """End all calls without a result. Returns those that were begun without `done`."""
+        """Drop all calls without a result, and return those that were started without `done`."""
         return [call for call in self._exchange.abandon() if self._own.pop(call, None) is None]
 
     def abandon_subscriptions(self) -> list[Subscription]:
         return self._subscriptions.end_all()
 
     def begin_anew(self, now: float) -> None:
-        """Prepare for new connections after `abandon` and `abandon_subscriptions`. The registration
-        is discarded: if it has expired meanwhile, a write under it could end with an unknown
-        outcome."""
+        """Reset for new connections after `abandon` and `abandon_subscriptions`. The registration
+        is discarded: if it had expired, a write using it could have an unknown outcome."""
         for server in list(self.servers.up):
             self.lost(server, now)
         self._numbering.expired()
@@ -273,8 +276,8 @@ class ClientCore:
         return Subscription(query, self.token if token is None else token, context)
 
     def follow(self, subscription: Subscription, now: float, shown: Index = 0) -> None:
-        """Subscribe. `take_views` reports the results, until `unsubscribe` or an error in place of
-        a view. States before the index `shown` are hidden."""
+        """Start a subscription. `take_views` returns its views until `unsubscribe` or an error.
+        Views older than the index `shown` are suppressed."""
         self._subscriptions.add(subscription, shown)
         self._place(subscription, now)
 
@@ -408,7 +411,7 @@ class ClientCore:
     # --- what the core does by itself --------------------------------------------------------------------------------
 
     def _settle(self, now: float) -> None:
-        """Hand on the results of all calls that have ended, which may end further calls."""
+        """Deliver the results of finished calls, which may finish further calls."""
         while completed := self._exchange.take_completed():
             for call, result in completed:
                 own = self._own.pop(call, None)
@@ -426,13 +429,13 @@ class ClientCore:
         timeout: float,
         server: str = "",
     ) -> None:
-        """Send a request of the core's own. With `server`, only that one is asked."""
+        """Send an internal request; with `server`, only to that server."""
         patience = timeout if server else PATIENCE_SECONDS
         datacenter = "" if isinstance(body, ServersRequest) else self.datacenter
         self.start(Call(body, Policy.REPEAT, self.token, now + timeout, patience, server, datacenter), now, done)
 
     def _number(self, now: float) -> None:
-        """Give numbers to the writes that wait for one. Without a registration, ask for that first."""
+        """Assign sequence numbers to waiting writes, registering the client first if necessary."""
         if not self._numbering.waiting:
             return
         if self._numbering.client:
@@ -440,7 +443,8 @@ class ClientCore:
                 self._exchange.dispatch(call, now)
         elif not self._registering:
             self._registering = True
-            # A second registration by a repeated request is harmless: nobody uses the first, and it expires.
+            # A duplicate registration from a retry is harmless: the first one is never used, and
+            # expires.
             body = Write(msgspec.Raw(encode(RegisterClient(self._name, self.rng.getrandbits(62) + 1))))
             # Not longer than the writes can wait. An agent reports the reason of a failure only when the time is over.
             longest = max(call.deadline for call in self._numbering.waiting) - now
@@ -475,8 +479,8 @@ class ClientCore:
             self._exchange.complete(call, error)
 
     def _send_once(self, error: RequestError, now: float) -> None:
-        """Send the waiting writes that can do without a number, and don't ask for a registration
-        for others like them for a while."""
+        """Send the waiting `or_once` writes without deduplication, and skip registration for such
+        writes for a while."""
         self._unregistered_until = now + (
             _REGISTER_DENIED_SECONDS if isinstance(error, DeniedError) else _REGISTER_PAUSE_SECONDS
         )
@@ -508,20 +512,21 @@ class ClientCore:
         if isinstance(result, Servers):
             self._doubt.close()
             self.servers.ask_all = False
-            dropped = self.servers.targets.keys() - {one.client_address for one in result.servers}
+            dropped = self.servers.targets.keys() - {server.client_address for server in result.servers}
             if self._exchange.awaits_once(dropped):  # a leader that removes itself must still answer that
                 self._list_at = now + _LIST_HURRY_SECONDS
                 return
             self.servers.follow(result)
         if not self.servers.reaches_listed:
-            # All servers have moved and their list is not up to date yet, or the cluster is not founded yet.
+            # All servers have moved and the list is outdated, or the cluster is not bootstrapped
+            # yet.
             self._list_at = min(self._list_at, now + self._list_pause)
-            self._list_pause = min(
-                2 * self._list_pause, _LIST_SECONDS if self.servers.named else _LIST_LEADERLESS_SECONDS
-            )
+            maximum = _LIST_SECONDS if self.servers.named else _LIST_LEADERLESS_SECONDS
+            self._list_pause = doubled(self._list_pause, maximum)
 
     def _told(self, server: str, result: Result, now: float) -> None:
-        """Take the list of one server while the cluster may have been founded anew."""
+        """Handle one server's list while the cluster is suspected to have been bootstrapped
+        again."""
         if not self._doubt or not isinstance(result, Servers):
             return
         if not self.servers.is_foreign(result):
@@ -530,42 +535,43 @@ class ClientCore:
         self.servers.suspect(server, now)
         if result.cluster_id:
             self._doubt.heard(server, result)
-        if (found := self._doubt.decide(*self.servers.given, self.servers.members, now)) is None:
+        if (new_cluster := self._doubt.decide(*self.servers.given, self.servers.members, now)) is None:
             if text := self._doubt.report(now):
                 self.complaints.append(text)
             return
         self.complaints.append(
-            f"the cluster was founded anew: this program goes on with {found.cluster_name or 'the new one'}, "
-            f"{found.cluster_id}, in place of {self.servers.cluster_id}"
+            f"the cluster was founded anew: this program goes on with {new_cluster.cluster_name or 'the new one'}, "
+            f"{new_cluster.cluster_id}, in place of {self.servers.cluster_id}"
         )
         self._doubt.close()
         self.servers.ask_all = False
-        self.servers.move_to(found)
+        self.servers.move_to(new_cluster)
         self._subscriptions.forget_shown()
 
     def _keep_alive(self, now: float) -> None:
         """Renew the registration at the leader, and the subscriptions at each server that has some."""
         self._keepalive_at = now + _KEEPALIVE_SECONDS
-        homes = {each.server for each in self._subscriptions.placed()}
+        servers = {each.server for each in self._subscriptions.placed()}
         if client := self._numbering.client:
             # If the registration has expired, the next write finds out.
             self._ask(Keepalive(client), now, lambda *_: None, timeout=_KEEPALIVE_SECONDS)
-        for home in homes:
-            self._ask(Keepalive(), now, self._home_answered(home, now), timeout=_KEEPALIVE_PATIENCE, server=home)
+        for server in servers:
+            self._ask(Keepalive(), now, self._home_answered(server, now), timeout=_KEEPALIVE_PATIENCE, server=server)
 
     def _home_answered(self, home: str, asked_at: float) -> Callable[[Result, float], None]:
         def done(result: Result, now: float) -> None:
             if isinstance(result, RequestError):
-                # An agent moves subscriptions to other servers by itself. Beginning them again there would only lose a view
-                # that is on its way.
+                # An agent fails subscriptions over automatically. Resubscribing would only lose a
+                # view that is in flight.
                 if not self.servers.agent or isinstance(result, NotFoundError):
                     self.servers.suspect(home, now)
                     self._leave(home, now)
                 return
             for subscription in self._subscriptions.at(home):
                 if subscription.lags and subscription.shown_at <= asked_at - _CURRENT_SECONDS:
-                    # The server is up to date, but its last view was older than what was shown, and no newer one has come.
-                    # Subscribe again and show the answer whatever its index is: the cluster may have been founded anew.
+                    # The server is up to date, but its last view was older than the one delivered,
+                    # and no newer one has arrived. Resubscribe and accept any index: the cluster
+                    # may have been bootstrapped again.
                     self._place_at(home, subscription, now)
                     subscription.believed = subscription.request
 
@@ -643,7 +649,7 @@ class ClientCore:
                 pass
 
     def _end(self, end: "_End", now: float) -> None:
-        """Tell the server that a subscription has ended, unless its connection is gone, too."""
+        """Send an unsubscribe request, unless the connection is gone too."""
         if end.server in self.servers.up:
             request = self._exchange.next_request()
             self._ends[request] = end

@@ -19,7 +19,7 @@ FLAGS = 0x2DDCCBC058A50C18
 
 class Leader(NamedTuple):
     value: bytes
-    """What the leader has proclaimed last. Empty just after the election."""
+    """The leader's latest proclaimed value. Empty just after the election."""
     session: str
 
 

@@ -1,20 +1,20 @@
-"""All calls under way: which server is asked, what is tried again, and how a call ends.
+"""In-flight calls: server selection, retries and outcomes. No I/O.
 
-This module does no I/O. Every call ends by its deadline, with an answer or with an error that says
-whether the request may have taken effect. What happens before depends on how an attempt ends:
+Every call completes by its deadline, with a reply or with an error that says whether the request
+may have taken effect. Each attempt has one of four outcomes:
 
-- **A result, or an error that another attempt would not change**: the call ends with it.
-- **Refused without effect** (`not-leader`, `no-leader`, `busy`, `timed-out`): try again after 20 to
-  250 ms. If the refusal names a leader that was not tried yet, ask that one at once.
-- **No answer yet**, after `Call.patience` seconds: ask another server too, and accept whichever
-  answer comes first. A write without a number is never sent again like this.
-- **Connection lost**: ask another server. A write without a number ends with OutcomeUnknownError
-  instead, because it may have taken effect.
+- **A result or a permanent error** completes the call.
+- **Rejected without effect** (`not-leader`, `no-leader`, `busy`, `timed-out`): retry with a backoff
+  of 20 to 250 ms, or immediately if the reply names a leader that was not tried yet.
+- **No reply** after `Call.patience` seconds: hedge to another server, and accept the first reply. A
+  write without a sequence number is never hedged.
+- **Connection lost**: retry on another server. A write without a sequence number fails with
+  OutcomeUnknownError instead, because it may have taken effect.
 
-**Numbered writes** (`sequencing.py`) keep their number over all attempts, so that the servers apply
-them once. The servers may say that they no longer know the client's registration. If the write was
-sent only once, it had no effect and gets a number under a new registration. If it was sent more
-often, an earlier attempt may have taken effect, and the call ends with OutcomeUnknownError.
+**Deduplicated writes** (`sequencing.py`) keep their sequence number across attempts, so the servers
+apply them once. The servers may report that the client's registration has expired. A write that was
+sent only once then had no effect, and is retried under a new registration. Otherwise an earlier
+attempt may have taken effect, and the call fails with OutcomeUnknownError.
 """
 
 import heapq
@@ -62,7 +62,7 @@ class _Outgoing(NamedTuple):
 
 
 class Exchange:
-    """All calls under way. `now` is in seconds of a clock that never goes back."""
+    """All in-flight calls. `now` is in seconds of a monotonic clock."""
 
     def __init__(self, servers: ServerList, numbering: Numbering, rng: random.Random) -> None:
         self._servers = servers
@@ -93,7 +93,8 @@ class Exchange:
         self._at(call.deadline, call)
 
     def say(self, server: str, body: Body, token: str, request: int, deadline: float) -> None:
-        """Send a message that is no call, such as a subscription. The caller handles its answer."""
+        """Send a message that is not a call, such as a subscription. The caller handles the
+        reply."""
         self._outgoing.append(_Outgoing(server, request, body, token, deadline, None))
 
     def connected(self, now: float) -> None:
@@ -103,7 +104,7 @@ class Exchange:
             self.dispatch(call, now)
 
     def lost(self, server: str, now: float) -> None:
-        """Close all attempts at a server that was lost, and continue their calls elsewhere."""
+        """Close all attempts on a disconnected server, and retry their calls on other servers."""
         for request, call in [(each, call) for each, call in self._attempts.items() if call.attempts[each] == server]:
             self._close_attempt(request)
             call.doubt = OutcomeUnknownError(_LOST)
@@ -167,7 +168,8 @@ class Exchange:
                 self._unanswered(call, request, now)
 
     def abandon(self) -> list[Call]:
-        """End and return all calls. Each has a timer for its deadline, by which it is found."""
+        """Drop and return all calls. Every call has a deadline timer, so the timers list them
+        all."""
         calls = list({call: None for _, _, call, _ in self._timers if not call.finished})
         for call in calls:
             self.finish(call)
@@ -184,8 +186,8 @@ class Exchange:
         return bool(self._outgoing)
 
     def take_sends(self, now: float) -> list[Send]:
-        """Return the frames to send now, in order. Each carries the time left until its deadline,
-        and a numbered write also the lowest outstanding number."""
+        """Return the frames to send now, in order. Each carries its remaining time budget; a
+        deduplicated write also carries the lowest outstanding sequence number."""
         outgoing, self._outgoing = self._outgoing, []
         sends = []
         for server, request, body, token, deadline, call in outgoing:
@@ -243,8 +245,8 @@ class Exchange:
                     self._led_by(server, now)
 
     def _led_by(self, server: str, now: float) -> None:
-        """Note that a server has answered as leader. If it is a new leader, it is also asked what
-        the old one has not answered yet: that one may be hanging or cut off."""
+        """Record that a server replied as leader. Resend to a new leader the requests that are
+        pending on the old one, which may be stalled or partitioned."""
         self._servers.leader = server
         if server == self._last_leader:
             return
@@ -292,8 +294,8 @@ class Exchange:
             self._numbering.begin_anew(call)
 
     def _redirected(self, call: Call, hint: str, server: str, now: float) -> None:
-        """Continue after a follower's refusal. A leader that is named for the first time is asked
-        at once. Otherwise there is a pause, since two servers may name each other."""
+        """Handle a follower's redirect. Try a newly named leader immediately. Otherwise back off,
+        since two servers may redirect to each other."""
         if self._servers.leader == server:
             self._servers.leader = ""
         call.avoid = server
@@ -397,5 +399,5 @@ def _unknown(call: Call, refusal: RequestError | None) -> OutcomeUnknownError:
 
 
 def _telling(known: RequestError | None, new: RequestError) -> RequestError:
-    """Return the refusal that explains more: "busy" says more than a follower's redirection."""
+    """Return the more informative error: "busy" says more than a follower's redirect."""
     return known if isinstance(known, BusyError) and isinstance(new, NotLeaderError) and new.hint else new

@@ -1,6 +1,6 @@
-"""The protocol of a client whose keys may live in several clusters. No I/O.
+"""The client protocol for keys that are sharded across Raft groups. No I/O.
 
-    client                        first cluster                     group metrics
+    client                        root cluster                      group metrics
       │ KvPut("metrics/a") ──────►│
       │◄────────────────── moved ─│
       │ ListGroups ──────────────►│
@@ -8,23 +8,22 @@
       │ KvPut("metrics/a") ──────────────────────────────────────────►│
       │◄───────────────────────────────────────────────────── Done ───│
 
-From then on all requests for these keys go to the group at once (`routing.py` decides that). A client
-that never hears `moved` asks for nothing.
+Later requests for these keys go directly to the group (`routing.py`). A client that never gets
+`moved` never fetches the shard map.
 
-**While keys are on their way** both clusters say `moved`. The request is repeated until its deadline,
-with the pauses of any refused request. A write gets another number each time, because the servers
-keep `moved` as the result of the first one. That is safe: `moved` tells that it had no effect. If an
-earlier attempt may have had one, the call has ended with OutcomeUnknownError before.
+**During a migration** both clusters reply `moved`, and the request is retried with the usual
+backoff until its deadline. A write gets a new sequence number each time, because the servers cache
+`moved` as the result of the old one. That is safe: `moved` means that the write had no effect. If
+an earlier attempt may have had one, the call has already failed with OutcomeUnknownError.
 
-**An agent** follows the keys for its programs, except for numbered writes. Their numbers belong to a
-registration of the program, and that is needed in the group, too. So a program behind an agent sends
-its writes for the group as for a joined datacenter (`Elsewhere`), and everything else as always. The
-agent sends them to the group directly, too.
+**An agent** routes requests for its clients, except deduplicated writes, which need the client's
+own registration in the group. The client therefore addresses those writes to the group as if it
+were a remote datacenter (`Elsewhere`), and the agent sends them directly to the group.
 
-Each cluster that is asked has a `ClientCore`, which is used here as a shell uses one.
+Each cluster in use has a `ClientCore`, which this module drives as a shell would.
 
-**Groups that end.** The client asks for the groups every 30 s while there are any, and at once when
-it has lost the last server of a group, or has not reached the first one within a second.
+**Removed groups.** While groups exist, the client refreshes the shard map every 30 s. It also does
+so when it loses a group's last server, or reaches none of them within a second.
 """
 
 import heapq
@@ -46,12 +45,12 @@ from coordd.messages.query import Query
 from coordd.types import Index
 
 _LOOK_SECONDS = 1.0
-"""Longest time for an answer to `ListGroups`. After that, what was known before counts."""
+"""Timeout of `ListGroups`, after which the cached shard map is used."""
 _REFRESH_SECONDS = 30.0
 
 
 class _Trip:
-    """The state of a call that does not simply go to the first cluster."""
+    """The state of a call that does not go straight to the root cluster."""
 
     __slots__ = ("attempt", "body", "core", "refusals")
 
@@ -62,7 +61,7 @@ class _Trip:
         """How often a cluster has said `moved`."""
         self.core: ClientCore | None = None
         self.attempt: Call | None = None
-        """The call that asks `core` now. None while the request waits."""
+        """The current attempt on `core`, or None while the request waits."""
 
 
 class _Waiting(NamedTuple):
@@ -87,27 +86,28 @@ class CoreWithGroups:
         self.first = first
         self._homes = KeyHomes()
         self.groups: dict[str, _Group] = {}
-        """Those that are asked, by the id of their cluster."""
+        """The groups in use, by cluster id."""
         self._completed: list[tuple[Call, Result]] = []
         self._views: list[tuple[Subscription, View | RequestError]] = []
         self._trips: dict[Call, _Trip] = {}
         self._moving: dict[Subscription, int] = {}
-        """Subscriptions that look for the home of their keys, and how often they were refused."""
+        """Subscriptions that are looking for the owner of their keys, with their number of
+        redirects."""
         self._away: dict[Subscription, ClientCore] = {}
         """Subscriptions that live in a group."""
         self._waiting: list[_Waiting] = []
         self._order = itertools.count()
         self._looking = False
         self._looked_at, self._look_at = -math.inf, math.inf
-        """When the homes were last heard of, and when to ask for them if no request waits."""
+        """When the shard map was last received, and when its next periodic refresh is due."""
 
     @property
     def group_cores(self) -> list[ClientCore]:
-        """The cores that the shell connects to groups, beside the first one."""
+        """The cores of the Raft groups, without the root cluster's."""
         return [group.core for group in self.groups.values()]
 
     def farewells(self) -> list[ClientRequest[ReplyBody]]:
-        """Return the requests that give the client's registrations back before it is closed."""
+        """Return the requests that release the client's registrations before it closes."""
         here = [request_types.leave(self.first.registration)] if self.first.registration else []
         there = [
             request_types.remote(group.name, request_types.leave(group.core.registration))
@@ -165,8 +165,8 @@ class CoreWithGroups:
         return completed + self.first.take_completed()  # it has some if the client failed before `tick`
 
     def _follows(self, call: Call) -> bool:
-        """Return whether this client looks for the keys itself. A write that somebody else has
-        numbered can't get another number, and an agent follows everything but numbered writes."""
+        """Return whether this client routes the call itself. It can't reassign another client's
+        sequence number, and an agent routes everything except deduplicated writes."""
         if call.server or call.datacenter:
             return False
         if isinstance(call.body, Write):
@@ -208,7 +208,7 @@ class CoreWithGroups:
         self._completed.append((call, result))
 
     def _go(self, call: Call, trip: _Trip, now: float) -> None:
-        """Ask the cluster in which the keys live, if there is time left."""
+        """Send the call to the cluster that owns its keys, unless its deadline has passed."""
         if now >= call.deadline:
             self._finish_trip(call, NoLeaderError("these keys are on their way to another cluster: try again"))
             return
@@ -216,7 +216,7 @@ class CoreWithGroups:
             self._send(call, trip, way, now)
 
     def _way(self, call: Call, trip: _Trip) -> Way | None:
-        """Return the way of a call, or end it if there is none."""
+        """Return a call's route, or fail the call if it has none."""
         try:
             return self._homes.way(trip.body)
         except RequestError as error:
@@ -293,15 +293,16 @@ class CoreWithGroups:
     # --- where the keys live -----------------------------------------------------------------------------------------
 
     def _wait(self, item: Call | Subscription, now: float, refusals: int = 0) -> None:
-        """Look for the keys before the request goes on. There is no pause after the first refusal."""
+        """Queue a request until the shard map is refreshed. Backoff starts with the second
+        redirect."""
         at = now + (pause_after(refusals - 2, self.first.rng) if refusals > 1 else 0.0)
         if isinstance(item, Call):
             at = min(at, item.deadline)
         heapq.heappush(self._waiting, _Waiting(at, next(self._order), item))
 
     def tick(self, now: float) -> None:
-        """Let calls and subscriptions go on whose keys have moved. Must be called at `next_deadline`,
-        and after the cores have heard from their servers."""
+        """Resume calls and subscriptions whose keys have moved. Must be called at `next_deadline`,
+        and after the cores have received frames."""
         for call, result in self.first.take_completed():
             self._ended(call, result, now)
         for subscription, view in self.first.take_views():
@@ -318,10 +319,10 @@ class CoreWithGroups:
     def next_deadline(self) -> float | None:
         if self._looking or (not self._waiting and self._look_at == math.inf):
             return None
-        return min([self._look_at, *(one.at for one in self._waiting[:1])])
+        return min([self._look_at, *(waiter.at for waiter in self._waiting[:1])])
 
     def _look(self, now: float) -> None:
-        """Ask the first cluster for the groups, on behalf of all requests that are due."""
+        """Fetch the shard map from the root cluster, once for all requests that are due."""
         going = []
         while self._waiting and self._waiting[0].at <= now:
             going.append(heapq.heappop(self._waiting).item)
@@ -363,20 +364,22 @@ class CoreWithGroups:
     def _new_core(self, group: GroupInfo, now: float) -> ClientCore:
         if self.first.servers.agent:
             return self.first.sibling(self.first.servers.targets, now, datacenter=group.name)
-        return self.first.sibling({one.address: one.public_key for one in group.servers}, now)
+        return self.first.sibling({server.address: server.public_key for server in group.servers}, now)
 
     def _is_cut_off(self, info: GroupInfo, now: float) -> bool:
-        """Return whether the group may have ended: none of its servers is connected, and the homes
-        were not heard of just now."""
+        """Return whether the group may have been removed: none of its servers is connected, and the
+        shard map is not fresh."""
         group = self.groups.get(info.cluster_id)
         return (group is None or not group.core.servers.up) and now - self._looked_at > _LOOK_SECONDS
 
     def _doubt_groups(self, now: float) -> None:
-        """Ask for the groups soon, because no server of one of them is connected. It may have ended."""
+        """Refresh the shard map soon, because a group has no connected server and may have been
+        removed."""
         self._look_at = min(self._look_at, max(now, self._looked_at + _LOOK_SECONDS))
 
     def _leave_ended(self, now: float) -> None:
-        """Leave groups that have ended. What may have had an effect there waits for its answer."""
+        """Drop removed groups. Calls that may have taken effect there keep waiting for their
+        reply."""
         known = {group.cluster_id for group in self._homes.groups.values()}
         for cluster_id in [one for one in self.groups if one not in known]:
             self._fetch_views(self.groups[cluster_id], now)

@@ -1,11 +1,11 @@
-"""A client that reaches its agent over HTTP.
+"""A client that reaches its agent over HTTP, for hosts without access to the agent's socket or a
+server's key.
 
-It is for hosts without access to the agent's socket or to a server's key. Each request is a POST to
-`/v1/coordd/request`. Its body is the frame that would otherwise go over the socket, so everything
-can be asked. There are two differences to `Client`:
+Each request is a POST to `/v1/coordd/request` whose body is the frame that would otherwise go over
+the socket, so every request is supported. It differs from `Client` in two ways:
 
-- Writes have no numbers. A write whose answer is lost ends with OutcomeUnknownError.
-- A subscription is a thread that repeats blocking reads.
+- Writes are not deduplicated. A write whose reply is lost fails with OutcomeUnknownError.
+- A subscription is a thread that runs blocking queries.
 """
 
 import base64
@@ -51,7 +51,7 @@ PATH = "/v1/coordd/request"
 WAIT_SECONDS = 30.0
 """Duration of one blocking read of a subscription."""
 ANSWER_SECONDS = 1.0
-"""Time after the timeout in which the agent can still say why there is no result."""
+"""Grace period after the timeout, in which the agent can still report why the request failed."""
 AT_ONCE = 8
 
 
@@ -61,8 +61,8 @@ class Tls:
 
     ca_file: Path | None = None
     ca_dir: Path | None = None
-    """A folder whose files are all trusted certificates. Without `ca_file` and `ca_dir`, the host's
-    own authorities are trusted."""
+    """A directory of trusted certificates. Without `ca_file` and `ca_dir`, the system's CAs are
+    trusted."""
     cert_file: Path | None = None
     key_file: Path | None = None
     server_name: str = ""
@@ -264,10 +264,10 @@ def _parts(address: str) -> tuple[str, str, str, str]:
 
 
 def _files(directory: Path | None) -> list[Path]:
-    """Return the files in a folder. Raises: ConfigError."""
-    found: list[Path] = []
-    _load(directory, lambda path: found.extend(sorted(path.iterdir())))
-    return found
+    """Return the files in a directory. Raises: ConfigError."""
+    files: list[Path] = []
+    _load(directory, lambda path: files.extend(sorted(path.iterdir())))
+    return files
 
 
 def _load(path: Path | None, load: Callable[[Path], object]) -> None:

@@ -57,7 +57,7 @@ def ready(name: str, keys: Set[str], now_ns: int) -> Ready:
 def try_again(
     name: str, key: str, value: bytes, fence: Fence, failures: int, pause: float, now_ns: int
 ) -> tuple[Step, ...]:
-    """Return the transaction that postpones a failed job. The pause doubles with each failure."""
+    """Return the transaction that reschedules a failed job. The delay doubles with each failure."""
     pause = doubled(pause, LONGEST_PAUSE_SECONDS, failures - 1)
     later = f"{name}/{now_ns + int(pause * _NS):020}-r{key[-7:]}"
     return delete(key, fence=fence), Step(change=KvPut(later, value, failures))

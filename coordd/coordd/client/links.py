@@ -40,8 +40,8 @@ class _Link:
 
 
 class Links:
-    """The connections to one cluster. `watch` and `unwatch` tell the shell which connections'
-    descriptors to wait for."""
+    """The connections to one cluster. `watch` and `unwatch` register their descriptors with the
+    shell."""
 
     def __init__(
         self,
@@ -87,10 +87,10 @@ class Links:
             more = self._take_in(now)
             for send in self._core.take_sends(now):
                 more = True
-                found = self._links.get(send.server)
-                if found is not None:
-                    found.quiet = False
-                if found is None or not found.connection.send(send.frame):
+                target = self._links.get(send.server)
+                if target is not None:
+                    target.quiet = False
+                if target is None or not target.connection.send(send.frame):
                     self._core.not_sent(send.request, now)
             if not more:
                 return False
@@ -110,18 +110,18 @@ class Links:
             self._drop(address)
 
     def _resolve(self, now: float) -> None:
-        """Resolve the servers that were given by name, while none is connected. A connected server
-        tells the addresses of all, unless all are to be asked."""
+        """Resolve the servers' host names while none is connected, or while `ask_all` is set.
+        Otherwise a connected server supplies all addresses."""
         servers = self._core.servers
         if not servers.names or (servers.up and not servers.ask_all):
             self._resolve_at = None
             return
         self._resolve_at = now + _RESOLVE_SECONDS
-        found: dict[str, str] = {}
+        resolved: dict[str, str] = {}
         for address, key in servers.names.items():
             self._resolver.failed(address, "")
-            found |= dict.fromkeys(self._resolver.addresses(address), key)
-        servers.resolved(found, next(filter(None, map(self._resolver.fault, servers.names)), ""))
+            resolved |= dict.fromkeys(self._resolver.addresses(address), key)
+        servers.resolved(resolved, next(filter(None, map(self._resolver.fault, servers.names)), ""))
 
     def _note_rejections(self) -> None:
         """Report failed handshakes, so that the error of a call at its deadline can name them."""

@@ -1,15 +1,13 @@
-"""The requests that take, change and release a lock, or several locks together. No I/O.
+"""The requests that acquire, convert and release one or several locks. No I/O.
 
-The steps for `client.lock("nightly")` are `create` for the session, `acquire`, which joins the
-queue and waits, and finally `release`. If the caller stops waiting, `give_up` takes the place of
-`release`. There are three ways to take a lock:
+`client.lock("nightly")` runs `create` for the session, then `acquire`, which joins the queue and
+waits, and finally `release`, or `give_up` if the caller stops waiting. There are three protocols:
 
-- For locks that are held alone or shared, several together, and fenced places: `AcquireLocks`
-  joins the queue, reads of `ListSessionLocks` wait, and `ReleaseLocks` gives back.
-- In a cluster below feature level 5 a lock is held alone, and one is taken at a time:
-  `LockAcquire`, `ListLocks`, and `LockRelease` or `LockCancel`. So programs can be upgraded before
-  the servers.
-- For places that are shared with Consul's clients: a list in a key (`semaphores.py`).
+- Exclusive, shared and multiple locks, and fenced semaphores: `AcquireLocks` joins the queue,
+  blocking `ListSessionLocks` queries wait, and `ReleaseLocks` releases.
+- Below feature level 5, single exclusive locks only: `LockAcquire`, `ListLocks`, and `LockRelease`
+  or `LockCancel`. This lets clients be upgraded before the servers.
+- Consul-compatible semaphores: a list of holders in a key (`semaphores.py`).
 """
 
 import getpass
@@ -53,19 +51,19 @@ to 512 characters, and the names of many locks together are longer."""
 def create(hold: Hold, clock: Callable[[], float]) -> Steps[None]:
     """Create the lock's session, or renew it if it belongs to another lock already. From then on it
     must be renewed."""
-    of = hold.settings
-    if of.session:
+    settings = hold.settings
+    if settings.session:
         yield from _renew(hold, clock)
         hold.created = True
         return
     sent_at = clock()
     command = CreateSession(
         hold.session,
-        of.node,
-        f"lock {of.name[:_LONGEST_TITLE]} ({socket.gethostname()}, process {os.getpid()})",
-        int(of.ttl * 1000),
-        int(of.lock_delay * 1000),
-        "delete" if of.as_consul else "release",
+        settings.node,
+        f"lock {settings.name[:_LONGEST_TITLE]} ({socket.gethostname()}, process {os.getpid()})",
+        int(settings.ttl * 1000),
+        int(settings.lock_delay * 1000),
+        "delete" if settings.as_consul else "release",
         node_checks=(),
     )
     yield request_types.write(command)
@@ -80,9 +78,9 @@ def _renew(hold: Hold, clock: Callable[[], float]) -> Steps[None]:
 
 
 def acquire(hold: Hold, clock: Callable[[], float]) -> Steps[None]:
-    """Join the queue, or go on waiting in it, until the lock is granted. Then `hold.tokens` has the
-    fencing tokens. Raises: ConflictError if the lock is not free and `wait` is 0; LockTakenError if
-    it was not granted in time; LockLostError if the session may have ended meanwhile."""
+    """Join the queue, or keep waiting in it, until the lock is granted, and set `hold.tokens`.
+    Raises: ConflictError if the lock is not free and `wait` is 0; LockTakenError on timeout;
+    LockLostError if the session may have expired."""
     of = hold.settings
     if of.as_consul:
         place = yield from semaphores.take(of.name, hold.session, of.places, of.wait, lambda: hold.guard.lost, clock)
@@ -94,11 +92,11 @@ def acquire(hold: Hold, clock: Callable[[], float]) -> Steps[None]:
 
 
 def _take_surely(hold: Hold, clock: Callable[[], float]) -> Steps[tuple[Index, ...]]:
-    """Wait for a grant in a session that is certain to live.
+    """Wait for a grant in a session that is known to be valid.
 
-    No server may have answered for longer than the TTL. Then the session is renewed, and the lock
-    asked for after that: an operator may have released it since the first answer. If that takes too
-    long as well, the lock can't be held here, and must not be kept from others by further attempts.
+    If no server responded for longer than the TTL, renew the session and request the lock again: an
+    operator may have released it since the first reply. If that is also too slow, give up, so that
+    further attempts don't keep the lock from others.
     """
     tokens: tuple[Index, ...] = ()
     for _ in range(2):
@@ -116,8 +114,8 @@ def _take_surely(hold: Hold, clock: Callable[[], float]) -> Steps[tuple[Index, .
 
 
 def upgrade(hold: Hold, wait: float | None, clock: Callable[[], float]) -> Steps[None]:
-    """Wait until the others have released a shared lock, and then hold it alone. Until then it
-    stays shared. Raises: as `acquire`; ConflictError also if another session waits for the same."""
+    """Upgrade a shared lock to exclusive once the other holders have released it. Raises: as
+    `acquire`; also ConflictError if another session is waiting to upgrade."""
     hold.tokens = yield from _take(hold, (WantedLock(hold.settings.name),), wait, clock)
     hold.check()
 
@@ -134,8 +132,8 @@ def downgrade(hold: Hold) -> Steps[None]:
 
 
 def release(hold: Hold) -> Steps[None]:
-    """Release the lock, then end its session. If releasing fails, the session is ended all the
-    same, which releases the lock too. The error is raised afterwards."""
+    """Release the lock, then destroy its session. If the release fails, destroy the session anyway,
+    which also releases the lock, and then raise the error."""
     failed: RequestError | None = None
     if hold.tokens:
         try:
@@ -197,7 +195,7 @@ def _take(
         left = _time_left(hold, deadline, clock)
         answer = yield request_types.read(ListSessionLocks(hold.session), index=index, wait=left)
         index, locks = answer.index, request_types.expect(answer.value, SessionLocks)
-        held = {(one.name, one.shared): one.token for one in locks.held}
+        held = {(lock.name, lock.shared): lock.token for lock in locks.held}
         if all((each.name, each.shared) in held for each in wanted):
             return tuple(held[each.name, each.shared] for each in wanted)
         if locks.lost:

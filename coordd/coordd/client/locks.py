@@ -1,22 +1,22 @@
-"""The settings and the state of a lock, and the clock that tells when it may be lost.
+"""A lock's settings and state, and the local lease timer that detects its loss. No I/O.
 
-This module does no I/O. A lock is held by a session, which ends on the servers unless it is renewed
-within its TTL. The holder must stop its work before that. It can't rely on a message, since the
-network may be down. So it watches its own clock:
+A lock is held by a session, which expires unless it is renewed within its TTL. The holder must stop
+working before that. It can't rely on a message, since the network may be down, so it watches its
+own clock:
 
     TTL 15 s       holder                              servers
      0.0 s         sends a renewal
-     0.3 s                                             receive it: the session lives until 15.3 s
+     0.3 s                                             receive it: the session is valid until 15.3 s
      5.0 s         sends the next one, which is lost
     13.0 s         gives the lock up: `lost` is set
-    15.3 s                                             end the session: others may take the lock
+    15.3 s                                             expire the session: others may take the lock
 
-The holder counts from *before* it sent the renewal, and gives up 2 s early. So it always notices
-first, as long as its clock runs at about the right speed. A process that was stopped for a while
-and goes on calls `check`, which looks at the clock.
+The holder counts from *before* it sent the renewal, and gives up 2 s early, so it always notices
+first as long as clock drift is bounded. A process that resumes after a pause calls `check`, which
+reads the clock.
 
-A client that only waits has nothing to give up. It keeps its place in the queue until the servers
-end its session, however long they can't be reached: a new leader gives each session its full TTL.
+A waiter has nothing to give up. It keeps its queue position until the servers expire its session,
+however long they are unreachable: a new leader resets every session's TTL.
 """
 
 import math
@@ -44,7 +44,7 @@ from coordd.types import Index
 MIN_TTL_SECONDS = 1.0
 """The shortest TTL that the servers accept for a session."""
 PAUSE_SECONDS = 1.0
-"""Between two attempts."""
+"""Delay between attempts."""
 SILENCE = "no renewal was answered in time"
 _PASSING = (LockLostError, TimedOutError, NoLeaderError, BusyError, OutcomeUnknownError)
 """Errors after which a waiting client, which has no lock to lose, may join the queue again."""
@@ -53,22 +53,19 @@ _UNANSWERED = (NoAnswerError, NoLeaderError, BusyError, OutcomeUnknownError)
 
 @dataclass(frozen=True)
 class LockSettings:
-    """What is asked for when a lock is taken. Times are in seconds.
+    """The options of a lock. Times are in seconds.
 
-    - `wait`: how long to wait for the lock. None: until it is granted. 0: not at all.
-    - `lock_delay`: how long nobody gets the lock after it was lost.
+    - `wait`: how long to wait for the lock. None: forever. 0: not at all.
+    - `lock_delay`: how long the lock can't be acquired after it was lost.
     - `node`: the lock is also lost when this node is deregistered. If the holder vanishes, others
       then get the lock after twice the TTL, as with every session on a node.
-    - `places`: how many sessions may hold the lock at the same time. Consul's clients (`consul lock
-      -n`) can take part.
-    - `fenced`: for a lock with places, use fencing tokens and a queue instead. Consul's clients
-      can't take part.
-    - `shared`: hold the lock together with others who share it.
-    - `purpose`: a text for people who look up the holder.
-    - `refuse_circle`: fail instead of waiting for a session that itself waits for a lock of this
-      one.
-    - `session`: take the lock in this session, which already holds another lock.
-    - `several`: take these locks, all or none, instead of one called `name`.
+    - `places`: the semaphore limit. Compatible with `consul lock -n`.
+    - `fenced`: give a semaphore fencing tokens and a queue. Not compatible with Consul's clients.
+    - `shared`: acquire in shared mode.
+    - `purpose`: a description for operators.
+    - `refuse_circle`: detect deadlock, and fail instead of waiting.
+    - `session`: reuse this session, which already holds another lock.
+    - `several`: acquire these locks atomically, instead of the one called `name`.
     """
 
     name: str
@@ -104,13 +101,13 @@ class LockSettings:
 
     @property
     def as_consul(self) -> bool:
-        """Whether the places of the lock are shared with Consul's clients."""
+        """Whether this is a Consul-compatible semaphore."""
         return self.places > 1 and not self.fenced
 
 
 class Guard:
-    """Tells by the local clock until when a session is certain to live. Thread-safe, since each
-    field is written in one step."""
+    """Tracks by the local clock how long a session is certain to be valid. Thread-safe, since each
+    field is written atomically."""
 
     def __init__(self, ttl: float, clock: Callable[[], float], waits: bool = False) -> None:
         self._clock = clock
@@ -118,7 +115,7 @@ class Guard:
         self._renewed_at = clock()
         self._lost = False
         self.waits = waits
-        """Whether the session holds nothing yet, so that silence is no loss."""
+        """Whether the session holds nothing yet, so that missed renewals lose nothing."""
         self.why = SILENCE
         """The reason, if the lock is lost, or if it soon will be."""
 
@@ -163,7 +160,7 @@ class Guard:
         self._ttl = min(self._ttl, ttl)
 
     def doubt(self, why: str) -> None:
-        """Note why the lock will be lost if that lasts."""
+        """Record why the lock will be lost if the problem persists."""
         if not self._lost:
             self.why = why
 
@@ -204,7 +201,7 @@ class Hold:
         return tuple(Fence(name, token) for name, token in zip(names, self.tokens, strict=False))
 
     def check(self) -> None:
-        """Do nothing if the lock is certain to be held now. Raises: LockLostError otherwise."""
+        """Raise LockLostError unless the lock is certain to be held now."""
         name = self.settings.name
         if self.guard.lost:
             raise LockLostError(f"lock {name!r} is no longer surely held, {self.guard.why}: stop what depends on it")
@@ -236,8 +233,7 @@ class LockState:
 
     @property
     def is_fenced(self) -> bool:
-        """Whether the lock has fencing tokens. A lock whose places are shared with Consul's clients
-        has none."""
+        """Whether the lock has fencing tokens. A Consul-compatible semaphore has none."""
         return not self._settings.as_consul
 
     @property
@@ -284,8 +280,7 @@ class LockState:
         return self._hold.guard.left if self._hold is not None and self._hold.token else 0.0
 
     def check(self) -> None:
-        """Do nothing if the lock is certain to be held now. Raises: LockLostError otherwise, with
-        the reason."""
+        """Raise LockLostError, with the reason, unless the lock is certain to be held now."""
         self._held().check()
 
     def _changeable(self) -> Hold:
@@ -317,7 +312,7 @@ class Attempts:
         return self._hold
 
     def keeps_place(self, error: CoorddError) -> bool:
-        """Return whether to ask again in the same session: it may keep its place in the queue."""
+        """Return whether to retry in the same session, which may still hold its queue position."""
         hold = self._hold
         if hold is None or not isinstance(error, _UNANSWERED) or not hold.guard.waits or hold.guard.lost:
             return False

@@ -1,5 +1,4 @@
-"""A subscription as a thread that repeats blocking reads: for another datacenter, and over HTTP, where
-no other subscription reaches."""
+"""Emulates a subscription with a thread of blocking queries, for remote datacenters and HTTP."""
 
 import threading
 from collections.abc import Callable
@@ -31,9 +30,9 @@ class LongPoll:
         *,
         survives_cuts: bool = False,
     ) -> None:
-        """`read` waits for a change after an index, or returns at once if that is 0. `callback` gets
-        each result, and the error that ends the subscription. With `survives_cuts` it goes on after
-        each NoPathError, of which `callback` is told, too."""
+        """`read` waits for a change after an index, or returns immediately for index 0. `callback`
+        receives each result, and the final error. With `survives_cuts`, a NoPathError is passed to
+        `callback` but is not final."""
         self._read = read
         self._callback = callback
         self._survives_cuts = survives_cuts
@@ -51,7 +50,7 @@ class LongPoll:
         index: Index = 0
         while not self.ended:
             try:
-                found = self._read(index)
+                result = self._read(index)
             except CoorddError as error:
                 if not isinstance(error, _PASSING):
                     self._tell(error)
@@ -59,9 +58,9 @@ class LongPoll:
                         return
                 self._ended.wait(PAUSE_SECONDS)
                 continue
-            if found.index != index:
-                self._tell(View(1, found.index, index, found.value, found.filtered, found.index))
-            index = found.index
+            if result.index != index:
+                self._tell(View(1, result.index, index, result.value, result.filtered, result.index))
+            index = result.index
 
     def _tell(self, news: View | CoorddError) -> None:
         if not self.ended:

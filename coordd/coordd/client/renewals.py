@@ -30,14 +30,14 @@ from coordd.messages.query import Transacted
 T = TypeVar("T")
 
 MAX_TOGETHER = 500
-"""Number of sessions that one request renews."""
+"""Maximum number of sessions per renewal request."""
 _ALONG_SHARE = 1 / 6
 """Sessions that are due within this share of their TTL are renewed along with those due now."""
 _MAX_REQUESTS = 8
 """Number of renewals that may be under way at the same time."""
 _LONGEST_SECONDS = 30.0
-"""Longest timeout of a renewal. After that a new request is better, because the client repeats an
-unanswered one less and less often."""
+"""Maximum timeout of a renewal. After this a new request is better, because retries of the old one
+keep backing off."""
 _RETRY_SECONDS = 0.2
 _ENDED = "its session has ended"
 
@@ -103,7 +103,7 @@ class Renewals:
         return lost
 
     def refused(self, fence: Fence) -> None:
-        """Give up the lock of a fence that did not hold, even if a renewal has just succeeded."""
+        """Mark the lock of a rejected fence as lost, even if a renewal has just succeeded."""
         for hold in self._held:
             if fence in hold.fences:
                 self._lose(hold, "a write under its token was refused")
@@ -157,7 +157,7 @@ class Renewals:
             return
         if isinstance(answer, BaseException):
             self._renewal_at += _RETRY_SECONDS
-            if isinstance(answer, DeniedError):  # the right may come back in time
+            if isinstance(answer, DeniedError):  # the permission may be restored in time
                 for hold in holds:
                     hold.guard.doubt(f"its renewals are refused: {answer.text}")
             return
@@ -182,22 +182,22 @@ class Renewals:
 
 
 def watched(ask: ClientRequest[T], refused: Callable[[Fence], None]) -> ClientRequest[T]:
-    """Return the same request, but call `refused` for each fence that turns out not to hold."""
+    """Wrap a request so that `refused` is called for each fence that the servers reject."""
     fence, steps = ask.fence, ask.steps
     if fence is None and not steps:
         return ask
 
     def result(reply: ReplyBody) -> T:
         try:
-            found = ask.result(reply)
+            value = ask.result(reply)
         except ConflictError:
             if fence is not None:
                 refused(fence)
             raise
-        if isinstance(found, Transacted):
-            for each in _refused_in(steps, found):
+        if isinstance(value, Transacted):
+            for each in _refused_in(steps, value):
                 refused(each)
-        return found
+        return value
 
     return replace(ask, result=result)
 

@@ -1,6 +1,6 @@
 """The requests that a client offers, shared by `Client` and `AsyncClient`. No I/O.
 
-Each function returns an `ClientRequest`: the message to send, and a function that turns the reply into a
+Each function returns a `ClientRequest`: the message to send, and a function that turns the reply into a
 result or raises an error. For example, `client.kv_get("greeting")` is
 `client.ask(kv_get("greeting", "default"))`.
 """
@@ -89,24 +89,27 @@ def request(body: Body, timeout: float | None = None, server: str = "") -> Clien
 
 
 def remote(datacenter: str, ask: ClientRequest[T], service: str = "", prepared: str = "") -> ClientRequest[T]:
-    """Send a request to a joined datacenter. Its result is the same as if a client there had asked.
+    """Wrap a request for forwarding to a remote datacenter. The result is the same as for a client
+    there.
 
-    The token must be one of that datacenter, but for a read of `service`, where the prepared query `prepared` may lend one.
-    Raises: NoPathError, at once, if that datacenter is unknown here or can't be reached.
+    The token must be valid in that datacenter, except for a read of `service`, for which the
+    prepared query `prepared` may supply a token. Raises: NoPathError, immediately, if the
+    datacenter is unknown or unreachable.
     """
     return replace(ask, body=codec.elsewhere(datacenter, ask.body, service, prepared), numbered=False, server="")
 
 
 def relay(body: Body, token: str, budget: float, server: str = "") -> ClientRequest[ReplyBody]:
     """Forward another client's request, with that client's token and the time that is left for it."""
-    asked = codec.asked_remote(body) if isinstance(body, Elsewhere) else body
-    wait = asked.wait_ms / 1000 if isinstance(asked, Read) else 0.0
+    inner = codec.asked_remote(body) if isinstance(body, Elsewhere) else body
+    wait = inner.wait_ms / 1000 if isinstance(inner, Read) else 0.0
     return ClientRequest(body, _as_it_is, timeout=budget, token=token, wait=wait, server=server)
 
 
 def write(command: Command, *, numbered: bool = True, timeout: float | None = None) -> ClientRequest[Done | LockGrant]:
-    """Run one command. A write without a number (`numbered=False`) needs no registration of this
-    client, but ends with OutcomeUnknownError if its answer is lost. Raises: as `write_body`."""
+    """Run one command. With `numbered=False` the write is not deduplicated: it needs no client
+    registration, but fails with OutcomeUnknownError if its reply is lost. Raises: as
+    `write_body`."""
     return ClientRequest(write_body(command), written, numbered=numbered, timeout=timeout, fence=_fence_of(command))
 
 
@@ -212,7 +215,8 @@ def renew_sessions(sessions: Sequence[str], timeout: float | None = None) -> Cli
 
 
 def leave(client: int) -> ClientRequest[ReplyBody]:
-    """Return the client's registration. The timeout is short, because it expires anyway."""
+    """Release the client's registration. The timeout is short, because the registration expires
+    anyway."""
     return request(Keepalive(client, leaving=True), _LEAVE_SECONDS)
 
 

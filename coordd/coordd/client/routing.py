@@ -1,21 +1,20 @@
-"""Decides which cluster a client asks, when some prefixes have a cluster of their own. No I/O.
+"""Routes requests by the shard map, when some prefixes are owned by Raft groups. No I/O.
 
-    homes = KeyHomes()
-    homes.way(Read(KvGet("metrics/a"))).group  -> None     ask the first cluster: no other is known
-    homes.learn(…)                                         its answer to `ListGroups`
-    homes.way(Read(KvGet("metrics/a"))).group  -> the group metrics, with its servers
+    router = KeyRouter()
+    router.route(Read(KvGet("metrics/a"))).group  -> None     the root cluster: no group is known
+    router.learn(…)                                           the reply to `ListGroups`
+    router.route(Read(KvGet("metrics/a"))).group  -> the group metrics, with its servers
 
-**Indexes.** Each cluster counts its own log, so an index of one means nothing in another. A client
-must not wait in the group for changes after an index of the first cluster: it could miss one. So the
-index of a result tells where it comes from: that of group number 2 is `2 * INDEXES` higher than in
-the group. A read that waits for a change after an index of another cluster is answered at once.
+**Indexes.** Each cluster has its own log, so a blocking query with another cluster's index could
+miss a change. The index of a result therefore encodes its origin: results from group number 2 are
+offset by `2 * INDEXES`. A blocking query with another cluster's index returns immediately.
 
-**Lists** of keys that live in several clusters are put together from their pages. With the prefix
-`metrics/` in a group, a list of all keys has three parts:
+**Lists** that span clusters are assembled from pages. With the prefix `metrics/` in a group, a list
+of all keys has three parts:
 
-    after=""              first cluster, before "metrics/"       ends with the mark "\\0metrics/"
-    after="\\0metrics/"    group, from "metrics/" to "metrics0"   ends with the mark "\\0metrics0"
-    after="\\0metrics0"    first cluster, from "metrics0" on
+    after=""              root cluster, before "metrics/"        next cursor "\\0metrics/"
+    after="\\0metrics/"    group, from "metrics/" to "metrics0"   next cursor "\\0metrics0"
+    after="\\0metrics0"    root cluster, from "metrics0" on
 """
 
 from collections.abc import Mapping
@@ -38,18 +37,20 @@ from coordd.types import Index
 R = TypeVar("R")
 
 INDEXES = 1 << 48
-"""More than a cluster ever has. Those of all groups together still fit into JavaScript's numbers."""
+"""The index offset per group: more than any log reaches, yet all indexes still fit in a JavaScript
+number."""
 _FROM = "\0"
-"""Begins the mark of a page that begins at a text. Other marks are keys, which have no NUL."""
+"""Prefix of a cursor that is an inclusive lower bound. Other cursors are keys, which contain no
+NUL."""
 
 
 class Way(NamedTuple):
     group: GroupInfo | None
-    """The cluster to ask, or None for the first one."""
+    """The target group, or None for the root cluster."""
     body: Body
     """The request as that cluster understands it."""
     following: str = ""
-    """For a page of a list: the mark of the next page if that cluster has no more keys."""
+    """For a page of a list: the next cursor if that cluster has no more keys."""
 
     def seen(self, result: R) -> R:
         """Return the result as the caller sees it."""
@@ -59,16 +60,16 @@ class Way(NamedTuple):
 
 
 class KeyHomes:
-    """Where keys live, as far as the first cluster has told this client."""
+    """The client's cached copy of the root cluster's shard map."""
 
     def __init__(self) -> None:
         self.groups: Mapping[str, GroupInfo] = {}
-        """The groups by name. Without any, all requests go to the first cluster."""
+        """The groups by name. Without any, all requests go to the root cluster."""
         self.index: Index = 0
-        """A state of the first cluster with a lower index may still have keys that have moved."""
+        """At a lower index, the root cluster may still have keys that have since moved."""
         self._homes = Homes(())
         self._prefixes: list[str] = []
-        """Those that live in groups, in order."""
+        """The prefixes owned by groups, sorted."""
 
     def learn(self, groups: Groups, index: Index) -> None:
         self.groups = {one.name: one for one in groups.groups}
@@ -77,16 +78,16 @@ class KeyHomes:
         self.index = index
 
     def way(self, body: Body) -> Way:
-        """Return the way of a request. `Way.body` is the same object if it simply goes to the first
-        cluster. Raises: ConflictError if it touches keys of several clusters, MovedError if the
-        keys live in a cluster to which no way is known."""
+        """Return the route of a request. `Route.body` is the same object if it goes unchanged to
+        the root cluster. Raises: ConflictError if it spans clusters, MovedError if the owner of its
+        keys is unknown."""
         if isinstance(body, Elsewhere):
             return self._by_name(body)
         following = ""
         if isinstance(body, Read) and isinstance(body.query, KvList) and not body.index:
             body, following = self._page(body, body.query)
-        asked = _about(body)
-        cluster = "" if asked is None else self._homes.of(asked)
+        operation = _about(body)
+        cluster = "" if operation is None else self._homes.of(operation)
         if not cluster:
             return Way(None, _with_index_of(body, 0), following)
         if (group := self.groups.get(cluster)) is None:
@@ -98,9 +99,9 @@ class KeyHomes:
         return Way(None, body) if group is None or asked is None else Way(group, asked)
 
     def _page(self, body: Read, query: KvList) -> tuple[Read, str]:
-        """Limit a page to keys of one cluster, if the whole list has those of several. Returns the
-        mark of the next page, too."""
-        inside = [one for one in self._prefixes if one.startswith(query.prefix) and one != query.prefix]
+        """Restrict a page to one cluster's keys if the list spans several, and also return the next
+        cursor."""
+        inside = [prefix for prefix in self._prefixes if prefix.startswith(query.prefix) and prefix != query.prefix]
         if not inside or query.after is None or query.part is not None or query.only_index:
             return body, ""
         behind = query.after[1:] if query.after.startswith(_FROM) else f"{query.after}\0" if query.after else ""
@@ -123,7 +124,7 @@ def next_part(body: Body, result: ReplyBody | RequestError) -> Body | None:
 
 
 def _about(body: Body) -> Command | Query | None:
-    """Return what a request wants to know or to change, or None if it has to do with no key."""
+    """Return a request's command or query, or None if it has no bearing on keys."""
     if isinstance(body, Read):
         return body.query
     if not isinstance(body, Write):
@@ -136,15 +137,15 @@ def _about(body: Body) -> Command | Query | None:
 
 
 def is_moved(result: ReplyBody | RequestError) -> bool:
-    """Return whether a cluster has refused a request because the keys live elsewhere. The request
-    had no effect, and never will."""
+    """Return whether a request was rejected because another cluster owns its keys. It had no
+    effect, and never will."""
     if isinstance(result, Written):
         return isinstance(result.result, Failure) and result.result.code == MovedError.code
     return isinstance(result, MovedError)
 
 
 def _with_index_of(body: Body, number: int) -> Body:
-    """Return a request as the group with this number understands it: with an index of its own."""
+    """Translate a request's index for the group with this number."""
     if not isinstance(body, Read) or not body.index:
         return body
     cluster, index = divmod(body.index, INDEXES)
@@ -154,7 +155,7 @@ def _with_index_of(body: Body, number: int) -> Body:
 
 
 def seen_from_outside(result: R, number: int) -> R:
-    """Return a result of the group with this number with an index that tells where it comes from."""
+    """Offset the indexes in a group's result so that they encode the group's number."""
     first = number * INDEXES
     match result:
         case ReadResult():
@@ -166,5 +167,5 @@ def seen_from_outside(result: R, number: int) -> R:
 
 
 def cluster_of(index: Index) -> int:
-    """Return the number of the group that has given this index, or 0 for the first cluster."""
+    """Return the number of the group that issued this index, or 0 for the root cluster."""
     return index // INDEXES

@@ -1,13 +1,12 @@
-"""The record of the turns of a job that are done, for `run_once` and `coordctl lock --once`.
+"""The record of a job's completed runs, for `run_once` and `coordctl lock --once`.
 
-A turn is a text such as a date. For the job `nightly` there are two keys:
+A run id ("turn" in keys and parameters) is a string such as a date. The job `nightly` has two keys:
 
-    nightly/.done          2026-12-22                        the turn that was done last
-    nightly/.done/turns    ["2026-12-21", "2026-12-22"]      the newest turns
+    nightly/.done          2026-12-22                        the last completed run
+    nightly/.done/turns    ["2026-12-21", "2026-12-22"]      the most recent runs
 
-The second key keeps a host that comes late from repeating an older turn. Earlier versions know only
-the first one. Deleting `nightly/.done` forgets all turns, because the second key counts only while
-the first one exists.
+The second key keeps a late host from repeating an older run. Earlier versions know only the first.
+Deleting `nightly/.done` forgets all runs, because the second key is ignored without it.
 """
 
 import msgspec
@@ -26,7 +25,7 @@ def turns_key(name: str) -> str:
 
 
 def are_done(last: KvPair | None, turns: KvPair | None) -> tuple[str, ...]:
-    """Return the turns that are done, the oldest first."""
+    """Return the ids of completed runs, oldest first."""
     if last is None:
         return ()
     newest = (last.value or b"").decode(errors="replace")

@@ -1,17 +1,17 @@
-"""Locks with several places that are shared with Consul's clients (`consul lock -n=3 NAME`).
+"""Consul-compatible semaphores (`consul lock -n=3 NAME`). No I/O.
 
-This module does no I/O. Each session that wants a place holds a key of its own, which is deleted
-when the session ends. One more key lists the sessions that have a place:
+Each contender holds its own key, which is deleted with its session. One more key lists the sessions
+that hold a slot:
 
     NAME/SESSION-A
     NAME/SESSION-B
     NAME/.lock        {"Limit": 3, "Holders": {"SESSION-A": true}}
 
-To take a place, a client adds its session to that list with a compare-and-set. Sessions that have
-ended still stand in the list, and the next client that takes a place removes them.
+A client acquires a slot by adding its session to the list with a compare-and-set, pruning
+invalidated sessions as it does so.
 
-Both are ordinary keys, which somebody may delete or restore. A holder then loses its place although
-its session lives, and must notice that by `has_place`.
+These are ordinary keys, so a delete or a restore can remove a slot while its session stays valid.
+The holder must detect that with `has_slot`.
 """
 
 from collections.abc import Callable
@@ -31,8 +31,8 @@ FLAGS = 0xE0F69A2BAA414DE0
 """Flags by which Consul's clients recognize the keys of a semaphore."""
 _LONGEST_READ_SECONDS = 30.0
 _RETRY_SECONDS = 1.0
-"""Longest wait for a change after a place seemed free but could not be taken. For a while after a
-restore, for example, no place is given away."""
+"""Maximum wait for a change after failing to acquire a slot that seemed free, as happens for a
+while after a restore."""
 _TRIES = 100
 """Number of attempts to change the list while others change it too."""
 
@@ -45,10 +45,10 @@ class _Places(msgspec.Struct, rename="pascal"):
 def take(
     name: str, session: str, places: int, wait: float | None, lost: Callable[[], bool], clock: Callable[[], float]
 ) -> Steps[Index]:
-    """Wait for a place, and return the index of the write that took it. `lost` tells whether the
-    session may have ended. Raises: ConflictError if no place is free and `wait` is 0, or if the
-    name is used for something else; LockTakenError if no place became free in time; LockLostError
-    if the session may have ended."""
+    """Wait for a slot, and return the index of the write that acquired it. `lost` returns whether
+    the session may have expired. Raises: ConflictError if no slot is free and `wait` is 0, or if
+    the name is used for something else; LockTakenError on timeout; LockLostError if the session may
+    have expired."""
     deadline = None if wait is None else clock() + wait
     yield request_types.kv_put(f"{name}/{session}", b"", flags=FLAGS, acquire=session)
     index, longest, tries = 0, _LONGEST_READ_SECONDS, _TRIES
@@ -77,7 +77,7 @@ def take(
 
 
 def has_place(name: str, session: str, places: int, pairs: tuple[KvPair, ...]) -> bool:
-    """Return whether the session still has its place. `pairs` are the keys below NAME/."""
+    """Return whether the session still holds its slot. `pairs` are the keys under NAME/."""
     lock = next((pair for pair in pairs if pair.key == f"{name}/.lock"), None)
     is_there = any(pair.key == f"{name}/{session}" and pair.session == session for pair in pairs)
     try:
@@ -87,7 +87,7 @@ def has_place(name: str, session: str, places: int, pairs: tuple[KvPair, ...]) -
 
 
 def leave(name: str, session: str, places: int) -> Steps[None]:
-    """Return the place, if the session has one. It is free at the session's end in any case."""
+    """Release the session's slot, if any. It is freed with the session in any case."""
     for _ in range(_TRIES):
         lock = yield request_types.kv_get(f"{name}/.lock", "default")
         if lock is None or session not in (holders := _holders(name, lock, places)):
@@ -101,25 +101,25 @@ def leave(name: str, session: str, places: int) -> Steps[None]:
 
 
 def _holders(name: str, lock: KvPair | None, places: int) -> set[str]:
-    """Return the sessions in the list. Raises: ConflictError if the name is used for something
-    else, or with another number of places."""
+    """Return the listed holders. Raises: ConflictError if the name is used for something else, or
+    with another limit."""
     if lock is None:
         return set()
     if lock.flags != FLAGS:
         raise _not_alone(name, places)
     try:
-        found = msgspec.json.decode(lock.value, type=_Places)
+        state = msgspec.json.decode(lock.value, type=_Places)
     except msgspec.MsgspecError as error:
         raise ConflictError(f"the key {lock.key!r} says nothing about places: {error}") from error
-    if found.limit != places:
-        raise ConflictError(f"{name!r} has {found.limit} places for others, not {places}")
-    return set(found.holders)
+    if state.limit != places:
+        raise ConflictError(f"{name!r} has {state.limit} places for others, not {places}")
+    return set(state.holders)
 
 
 def _is_etcds(name: str, session: str, pairs: tuple[KvPair, ...], lock: KvPair | None) -> bool:
-    """Return whether a client of etcd holds the lock or is next. Such a client has a key
-    NAME/LEASE. It counts only if it is older than the list of places and than this session's key."""
-    claims = [one.create_index for one in pairs if one.session == lease_session(one.key.removeprefix(f"{name}/"))]
+    """Return whether an etcd client holds the lock or is next. Its key NAME/LEASE counts only if it
+    is older than both the holder list and this session's key."""
+    claims = [pair.create_index for pair in pairs if pair.session == lease_session(pair.key.removeprefix(f"{name}/"))]
     others = [one.create_index for one in pairs if one is lock or one.session == session]
     return bool(claims and others) and min(claims) < min(others)
 

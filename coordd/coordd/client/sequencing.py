@@ -1,13 +1,12 @@
-"""Numbers for writes, so that a repeated write takes effect only once (rule 92). No I/O.
+"""Sequence numbers that deduplicate retried writes (rule 92). No I/O.
 
-A client registers at the servers once and gets an id, say 700. Its writes are numbered 1, 2, 3 …
-under that id. If write 2 is sent twice, the servers apply it the first time, and answer the second
-time with the stored result.
+A client registers once and gets an id, say 700. Its writes get the sequence numbers 1, 2, 3 … under
+that id. If write 2 is sent twice, the servers apply it once and answer the duplicate with the
+cached result.
 
-Each write also carries the lowest number whose result the client still waits for. The servers
-delete the results below it, and never apply those writes again. Since they store a limited number
-of results, a client never has more than `MAX_WINDOW` numbers between the lowest outstanding one and
-the newest.
+Each write also carries the client's lowest outstanding sequence number. The servers discard results
+below it, and never apply those writes again. Their cache is bounded, so a client keeps the span
+from lowest outstanding to newest within `MAX_WINDOW`.
 """
 
 from collections import OrderedDict
@@ -20,8 +19,8 @@ MAX_WINDOW = 768
 
 
 class Numbering:
-    """The registration of one client, and its numbered writes. `client` is 0 without a
-    registration. `waiting` holds the writes that have no number yet, in order."""
+    """One client's registration and deduplicated writes. `client` is 0 while unregistered.
+    `waiting` holds the writes that have no sequence number yet, in order."""
 
     def __init__(self) -> None:
         self.client = 0

@@ -1,28 +1,26 @@
-"""The servers that a client knows: which to connect to, and which to ask. No I/O.
+"""A client's server list: which servers to connect to, and which to send a request to. No I/O.
 
-**Seeds and the list.** The client starts with the addresses that it was given, the seeds. The first
-server that it reaches sends the list of all servers with their public keys. The list can be
-trusted, because that server's own key was checked. From then on the client connects to the listed
-servers.
+**Seeds and the list.** The client starts with the configured addresses, the seeds. The first server
+it reaches sends the list of all servers with their public keys. The list is trusted because that
+server was authenticated. From then on the client connects to the listed servers.
 
-The seeds are used again if no listed server answers, or if the leader can't be reached where the
-list says. A client behind a forwarded port, for example, may reach only the seeds. After a move,
-the leader may not yet be at the address that the others know.
+It falls back to the seeds if no listed server responds, or if the leader is unreachable at its
+listed address. A client behind port forwarding may reach only the seeds, and after a move the
+leader may not yet be at the address that the others know.
 
-A list from another cluster is ignored, unless the client's own was founded anew (`Doubt`). Servers
-that have lost their disks found another cluster under the same secret, or with the same keys. A
-client that lives longer than its cluster goes on there, but not because of one server that does not
-belong to the cluster, such as one that was founded alone or has an old disk. So it moves to the
-other cluster only if all of this holds for five seconds:
+**Another cluster's list** is ignored, unless the client's cluster was bootstrapped again (`Doubt`),
+as happens when servers lose their disks but keep their secret or keys. The client should then
+switch, but not because of one stray server, such as one that bootstrapped alone or has an old disk.
+It switches only if, for five seconds:
 
-- no server says that it belongs to the client's own cluster,
-- more than half of the addresses that the client was given lead to the other one,
-- the other one has a leader, and more than half as many voters as the own one had.
+- no server claims to belong to the client's cluster,
+- more than half of the seeds lead to the other cluster,
+- the other cluster has a leader, and more than half as many voters as the old one.
 
 **Names.** `links.py` resolves host names, and reports their addresses with `resolved`.
 
-**Two keys.** While a server's key pair is replaced, the server may have the old or the new key. If
-it rejects one, the client tries the other.
+**Key rotation.** A server may have its old or its new key. If it rejects one, the client tries the
+other.
 """
 
 import random
@@ -56,7 +54,8 @@ class ServerList:
         self.members: tuple[ServerInfo, ...] = ()
         """The cluster's servers, from the last list."""
         self.ask_all = False
-        """Whether to connect to all known addresses, because the cluster may have been founded anew."""
+        """Whether to connect to all known addresses, because the cluster may have been bootstrapped
+        again."""
         self._other_keys = dict(other_keys)
         self._list_index = -1
         self._rng = rng
@@ -84,7 +83,7 @@ class ServerList:
 
     @property
     def given(self) -> tuple[Set[str], int]:
-        """Return the given addresses, and their number with those whose name has none yet."""
+        """The seed addresses, and their count including unresolved names."""
         return {*self._resolved, *self._seeds}, len(self._seeds) + max(len(self._resolved), len(self.names))
 
     def resolve(self, is_name: Callable[[str], bool]) -> None:
@@ -113,7 +112,8 @@ class ServerList:
 
     @property
     def leaving(self) -> Mapping[str, str]:
-        """Connected servers that are no targets now, such as seeds once listed servers answer."""
+        """Connected servers that are no longer targets, such as seeds once listed servers
+        respond."""
         gone = self.up - self.targets.keys()
         return {address: key for address, key in self._first.items() if address in gone}
 
@@ -164,7 +164,7 @@ class ServerList:
         return self.cluster_id not in ("", servers.cluster_id)
 
     def move_to(self, servers: Servers) -> None:
-        """Follow a list from another cluster, because the client's own was founded anew."""
+        """Switch to another cluster's list, because the client's cluster was bootstrapped again."""
         self.cluster_id, self._list_index = "", -1
         self.leader = self.named = self._home = ""
         self.follow(servers)
@@ -217,12 +217,13 @@ class ServerList:
 
 
 ASK_SECONDS = 1.0
-"""Interval at which all connected servers are asked while this is in doubt."""
+"""Interval at which all connected servers are polled while the cluster's identity is in doubt."""
 _PATIENCE_SECONDS = 5.0
 
 
 class Doubt:
-    """What servers of other clusters have said since a server of the own one was last heard."""
+    """The lists received from other clusters since a server of the client's own cluster last
+    responded."""
 
     def __init__(self) -> None:
         self._since: float | None = None
@@ -243,22 +244,24 @@ class Doubt:
         self._lists[address] = servers
 
     def decide(self, given: Collection[str], count: int, known: Collection[ServerInfo], now: float) -> Servers | None:
-        """Return the newest list of the cluster to move to, or None. `count` is the number of
-        `given` addresses, with those whose name has none yet. `known` are the servers of the own
+        """Return the newest list of the cluster to switch to, or None. `count` is the number of
+        seeds (`given`), including unresolved names. `known` are the servers of the client's
         cluster."""
         if self._since is None or now - self._since < _PATIENCE_SECONDS:
             return None
-        voters = sum(one.voter for one in known)
+        voters = sum(entry.voter for entry in known)
         for newest in sorted(self._lists.values(), key=lambda one: one.index, reverse=True):
-            said = sum(address in given and one.cluster_id == newest.cluster_id for address, one in self._lists.items())
+            votes = sum(
+                address in given and one.cluster_id == newest.cluster_id for address, one in self._lists.items()
+            )
             is_led = any(one.leader for one in newest.servers)
-            if is_led and 2 * said > count and 2 * sum(one.voter for one in newest.servers) > voters:
+            if is_led and 2 * votes > count and 2 * sum(one.voter for one in newest.servers) > voters:
                 return newest
         return None
 
     def report(self, now: float) -> str:
-        """Return a sentence for the log, once, if servers of another cluster answer for long but
-        are not followed."""
+        """Return a log message, once, if only servers of another cluster have responded for a long
+        time."""
         if self._reported or self._since is None or now - self._since < 2 * _PATIENCE_SECONDS or not self._lists:
             return ""
         self._reported = True

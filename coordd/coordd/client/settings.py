@@ -52,8 +52,8 @@ def _checked(address: str) -> str:
     host, _, port = address.rpartition(":")
     if ":" in host and is_ip(host):  # an IPv6 address without brackets has always been accepted
         address = f"[{host}]:{port}"
-    if (fault := SEED_ADDRESS.find_fault(address)) is not None:
-        raise ConfigError(f"address {address!r} {fault}: it must be {SEED_ADDRESS.text}")
+    if (problem := SEED_ADDRESS.find_fault(address)) is not None:
+        raise ConfigError(f"address {address!r} {problem}: it must be {SEED_ADDRESS.text}")
     return address
 
 
@@ -72,13 +72,13 @@ def from_environment(environ: Mapping[str, str]) -> tuple[list[tuple[str, str]],
     """Return (servers, agent, token) from the environment. COORD_SERVERS, of the form
     `host:port@KEY,…`, takes precedence over COORD_AGENT, as in coordctl. COORD_TOKEN takes
     precedence over COORD_TOKEN_FILE. Raises: ConfigError, which names the variable."""
-    given = {name: without_quotes(environ.get(name, "")) for name in (_AGENT, _SERVERS, _TOKEN, _TOKEN_FILE)}
-    token = given[_TOKEN]
-    if not token and (path := given[_TOKEN_FILE]):
+    values = {name: without_quotes(environ.get(name, "")) for name in (_AGENT, _SERVERS, _TOKEN, _TOKEN_FILE)}
+    token = values[_TOKEN]
+    if not token and (path := values[_TOKEN_FILE]):
         token = read_secret(Path(path), f"{_TOKEN_FILE}: {path}")
-    items = filter(None, (part.strip() for part in given[_SERVERS].split(",")))
+    items = filter(None, (part.strip() for part in values[_SERVERS].split(",")))
     try:
         servers = [_pair(item) for item in items]
-        return servers, "" if servers else given[_AGENT], token
+        return servers, "" if servers else values[_AGENT], token
     except ConfigError as error:
         raise ConfigError(f"{_SERVERS}: {error}") from None

@@ -1,22 +1,21 @@
-"""Queries whose changes the server sends by itself. No I/O.
+"""Subscriptions: queries whose changes the server pushes. No I/O.
 
-A subscription lives at one server, on one connection. The server sends a **view** with the whole
-result, and another one after each change. Each view names the index of the view before:
+A subscription is bound to one connection. The server sends a **view** with the full result, and
+another after each change. Each view names the index of the previous one:
 
     index=40 previous=0     the first view
     index=47 previous=40    a change
-    index=60 previous=52    the view with index 52 is missing: subscribe again
+    index=60 previous=52    the view with index 52 is missing: resubscribe
 
-After a gap or a lost connection the client subscribes again, under a new request id. Views under
-the old id are ignored.
+After a gap or a lost connection the client resubscribes under a new request id, and ignores views
+with the old id.
 
-**Never back in time.** The next server may lag behind the one before. Its views are hidden until
-they are as new as what the application has seen. There is one exception: a server that has proved
-to be up to date is believed even if its index is lower. Then the cluster has been founded again,
-with a new history.
+**Monotonic reads.** The next server may lag, so its views are suppressed until they catch up with
+what the application has seen. The exception is a server that has proved to be up to date: a lower
+index then means that the cluster was bootstrapped again, with a new history.
 
-**Credit.** At most `CREDIT` views may be unread. The server sends more once the application has
-processed some.
+**Backpressure.** At most `CREDIT` views may be unread. The server sends more once the application
+has processed some.
 """
 
 from collections.abc import Callable
@@ -49,7 +48,8 @@ class Subscription:
     lags: bool = False
     """Whether the last view was older than `shown`, and therefore hidden."""
     believed: int = 0
-    """Id of a request to a server that is certainly up to date: its views are shown in any case."""
+    """Id of a request to a server that is known to be up to date. Its views are never
+    suppressed."""
     unread: int = 0
     """Number of views that the application has not processed yet, from any server."""
     taken: int = 0
@@ -72,7 +72,7 @@ class Subscriptions:
         return len(self._by_number)
 
     def add(self, subscription: Subscription, shown: Index = 0) -> None:
-        """Take in a subscription. States before the index `shown` are hidden."""
+        """Add a subscription. Views older than the index `shown` are suppressed."""
         self._last += 1
         subscription.number, subscription.ended = self._last, False
         subscription.server, subscription.request, subscription.believed = "", 0, 0
