@@ -2,7 +2,7 @@
 
 | Module | Contract |
 |---|---|
-| `protocol.py` | the messages as tables; `wire.py` makes protobuf's classes of them, `json_form.py` reads and writes them as JSON |
+| `protocol.py` | parses the schema in `proto/`; `wire.py` builds the protobuf classes, `json_form.py` the JSON mapping |
 | `method.py` | how a method is written: a function and a row, for both ways in |
 | `kv.py`, `watch.py`, `lease.py`, `lock.py`, `members.py`, `auth.py`, `grpc_health.py` | the methods |
 | `passwords.py` | users' secrets from their passwords, and roles as names of policies |

@@ -104,7 +104,7 @@ def _one(kind: str) -> Callable[[Any], Json]:
     if kind in MESSAGES:
         return to_json
     if kind in ENUMS:
-        names = ENUMS[kind].split()
+        names = ENUMS[kind]
         return lambda number: names[number] if 0 <= number < len(names) else number
     if kind == "bytes":
         return lambda value: base64.b64encode(value).decode()
@@ -176,7 +176,7 @@ def _scalar(kind: str, value: Json, name: str) -> Any:
 
 
 def _enum(kind: str, value: Json, name: str) -> int:
-    names = ENUMS[kind].split()
+    names = ENUMS[kind]
     if isinstance(value, int) and not isinstance(value, bool) and abs(value) < 1 << 31:
         return value
     if value not in names:

@@ -19,7 +19,7 @@ def _file() -> descriptor_pb2.FileDescriptorProto:
     for name, values in ENUMS.items():
         # A value's name is unique among those beside its enum, so each enum has a message around it.
         around = file.message_type.add(name=f"{name}Values").enum_type.add(name=name)
-        for number, value in enumerate(values.split()):
+        for number, value in enumerate(values):
             around.value.add(name=value, number=number)
     for name in MESSAGES:
         message, groups = file.message_type.add(name=name), list[str]()
