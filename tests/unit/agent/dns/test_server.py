@@ -18,7 +18,7 @@ import pytest
 from coordd.errors import InUseError
 from coordd.messages.query import ListNodes, ListServices, NodeCatalog, Query, ServiceHealth
 from coordd_agent.catalog.locality import UNKNOWN
-from coordd_agent.dns.datagrams import BATCH, HEAD, REST, Datagrams
+from coordd_agent.dns.datagrams import BATCH, MAX_BYTES, Datagrams
 from coordd_agent.dns.resolver import Resolver
 from coordd_agent.dns.server import DnsServer, bind_pair
 from coordd_agent.settings import DnsSettings, ServiceTtl
@@ -288,13 +288,13 @@ def test_a_batch_is_bounded(side: Side) -> None:
     assert [len(side.receive()), len(side.receive())] == [BATCH, 6]
 
 
-@pytest.mark.parametrize("size", [0, 1, 2, 12, HEAD - 1, HEAD, HEAD + 1, HEAD + REST, HEAD + REST + 1])
+@pytest.mark.parametrize("size", [0, 1, 2, 12, 512, MAX_BYTES, MAX_BYTES + 1])
 def test_datagrams_of_any_size(side: Side, size: int) -> None:
     packet = bytes(number % 251 for number in range(size))
     side.ask(packet)
     (question,) = side.receive()
-    assert question[: HEAD - 2] == packet[2:HEAD]
-    assert side.datagrams.packet(0) == packet[: HEAD + REST]
+    assert question == packet[2:MAX_BYTES]
+    assert side.datagrams.packet(0) == packet[:MAX_BYTES]
 
 
 def test_what_the_kernel_refuses_is_counted(side: Side) -> None:
