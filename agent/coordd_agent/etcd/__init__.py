@@ -6,12 +6,12 @@
 | `method.py` | how a method is written: a function and a row, for both ways in |
 | `kv.py`, `watch.py`, `lease.py`, `lock.py`, `members.py`, `auth.py`, `grpc_health.py` | the methods |
 | `passwords.py` | users' secrets from their passwords, and roles as names of policies |
-| `pages.py` | changes as they stand in responses, shared by the watches at one position |
+| `pages.py` | encoded events, shared by the watches at one position |
 | `ranges.py`, `chunks.py` | read a large range page by page, and send it with bounded memory |
 | `keys.py` | keys, ranges and leases as the cluster has them |
 | `caller.py` | the cluster with the caller's token and time, and the headers of responses |
-| `errors.py` | etcd's codes and texts |
-| `audit.py` | what the audit log tells of a request |
+| `errors.py` | etcd's status codes and messages |
+| `audit.py` | the audit log fields of a request |
 | `multiplexer.py` | what a connection speaks: HTTP/2 (`http2.py`), or HTTP/1.1 on the HTTP API's own connections |
 | `stream.py` | one request and its reply on a connection of `http2.py`: a call of gRPC (`grpc.py`), or any other (`web.py`) |
 | `gateway.py`, `probes.py` | what is answered besides gRPC: JSON, and `/health` |
@@ -23,7 +23,8 @@
 
 docs/permissions.md says who may call what, what a call may cost all others, and what is left of one that is given up.
 
-No method decides what a token may do, nor what a command does: the servers judge and apply `coordd/messages/keyspace.py`. Only this
+No method decides what a token may do, nor what a command does: the servers authorize and apply `coordd/messages/keyspace.py`.
+Only this
 module can be imported without the package `protobuf`, which the extra `coordd[etcd]` brings.
 """
 

@@ -31,7 +31,7 @@ READING = frozenset(
     }.items()
     for name in names.split()
 )
-"""Methods that change nothing."""
+"""Read-only methods."""
 _TOLD = frozenset(
     ("key", "range_end", "name", "user", "role", "lease", "ID", "TTL", "rev", "revision", "start_revision", "targetID")
 )

@@ -8,7 +8,7 @@
   password too, under any name.
 
 Each method changes the state with one command, or with several of which only the last one has a
-lasting effect. So a client can repeat a method that was interrupted. If somebody else has changed a
+lasting effect. So a client can repeat a method that was interrupted. If another client has changed a
 user or role in the meantime, the method reads it again and starts over (`AclSetToken.cas`).
 """
 
@@ -60,10 +60,10 @@ USER = "builtin/etcd-user"
 """Marks the tokens of users (`TokenDetails.method`). The user's name is the token's description."""
 ROOT = "root"
 _MANAGEMENT = str(uuid.uuid5(uuid.NAMESPACE_URL, "etcd root"))
-"""Id of a coordd role that makes users with etcd's role `root` management. Unlike a token's own
-mark, it can be given before access control is on."""
+"""Id of the coordd role that grants management permissions to users with etcd's role `root`. Unlike
+a token's management flag, it can be assigned before ACLs are enabled."""
 _FIRST = str(uuid.uuid5(uuid.NAMESPACE_URL, "etcd auth enable"))
-"""Accessor id of the token with which access control begins."""
+"""Accessor id of the ACL bootstrap token."""
 _ANY_SESSION = {"session": {"": "write"}}
 """Rules that every role has: its users may have leases."""
 _LEVELS = {"read": "READ", "write-only": "WRITE", "write": "READWRITE"}
@@ -103,7 +103,8 @@ async def _is_on(caller: Caller) -> bool:
 
 
 async def _enable(caller: Caller, request: Message) -> Message:
-    """Switch access control on. It begins with one command, and from then on the user `root` has all rights."""
+    """Enable ACLs. One command bootstraps them, and from then on the user `root` has all
+    permissions."""
     users = await _users(caller)
     if (root := users.get(ROOT)) is None:
         raise EtcdError(PRECONDITION, "etcdserver: root user does not exist")
@@ -124,8 +125,8 @@ async def _enable(caller: Caller, request: Message) -> Message:
 
 
 async def _end_first(caller: Caller) -> None:
-    """Delete the token with which access control began. The user `root` is marked as management
-    first, because a cluster never deletes its last management token."""
+    """Delete the bootstrap token. The user `root` is marked as management first, because a cluster
+    never deletes its last management token."""
     if (await caller.read(ListTokens(_FIRST), Tokens)).tokens:
         await _change_user(caller, ROOT, lambda root: replace(_kept(root), management=True))
         await caller.write(AclDeleteToken(_FIRST))
@@ -160,8 +161,8 @@ async def _authenticate(caller: Caller, request: Message) -> Message:
 
 
 async def _done(caller: Caller) -> Message:
-    """Return the response to a change. The agent forgets what it knows of tokens, so that the next
-    request has the new rules."""
+    """Invalidate the cached permissions, so that the next request sees the change, and return the
+    response."""
     await _is_on(caller)
     caller.cluster.authorizers.forget()
     return wire.AuthResponse(header=await caller.header())
@@ -184,13 +185,14 @@ async def _user(caller: Caller, name: str) -> TokenInfo:
 
 
 async def _change_user(caller: Caller, name: str, change: Callable[[TokenInfo], AclSetToken]) -> None:
-    """Apply `change` to a user, and again if somebody else changes the user meanwhile. Raises: EtcdError."""
+    """Apply `change` to a user, retrying on a concurrent update. Raises: EtcdError."""
     while not (await caller.write(change(await _user(caller, name)))).ok:
         pass
 
 
 def _kept(user: TokenInfo) -> AclSetToken:
-    """Return a command that leaves the user as it is, with all rights from elsewhere."""
+    """Return a command that rewrites the user unchanged, including permissions granted outside
+    etcd's API."""
     known = user.details
     return AclSetToken(
         accessor=user.accessor,
@@ -228,7 +230,7 @@ def _without_root(user: TokenInfo) -> AclSetToken:
 
 
 async def _spare_root(caller: Caller, name: str) -> None:
-    """Keep the user `root` and its role while access control is on. Raises: EtcdError."""
+    """Refuse to remove the user `root` or its role while ACLs are enabled. Raises: EtcdError."""
     if name == ROOT and await _is_on(caller):
         raise EtcdError(INVALID, "etcdserver: invalid auth management")
 
@@ -280,7 +282,8 @@ async def _delete_tokens(caller: Caller, name: str, but: str = "") -> None:
 
 
 async def _change_password(caller: Caller, request: Message) -> Message:
-    """Give the user's token another secret. The user's leases belong to the token, and stay."""
+    """Replace the secret of the user's token. The user's leases belong to the token, so they
+    survive."""
     user = await _user(caller, request.name)
     secret = await _secret(caller, request.name, request.password)
     await _delete_tokens(caller, request.name, but=user.accessor)
@@ -339,7 +342,8 @@ def _ranges_of(role: PolicyInfo) -> dict[str, str]:
 
 
 async def _change_ranges(caller: Caller, name: str, change: Callable[[dict[str, str]], Mapping[str, str]]) -> Message:
-    """Apply `change` to the ranges of a role, and again if somebody else changes them meanwhile. Other rules stay."""
+    """Apply `change` to the key ranges of a role, retrying on a concurrent update. Other rules are
+    preserved."""
     changed = False
     while not changed:
         role = await _role(caller, name)
@@ -426,8 +430,8 @@ async def _revoke(caller: Caller, request: Message) -> Message:
 
 
 def _range_name(key: bytes, end: bytes) -> str:
-    """Return a range as the rules of a policy name it, with NUL between its bounds. If the request
-    names no key, the range begins with the first one. Raises: EtcdError."""
+    """Return the name of a range in policy rules: its bounds, separated by NUL. Without a key in
+    the request, the range starts at the first key. Raises: EtcdError."""
     first, behind = range_of(key or (ALL if end else key), end)
     return first if behind is None else "\0".join(bound.replace("\0", spelled(b"\0")) for bound in (first, behind))
 

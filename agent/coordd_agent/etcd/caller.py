@@ -1,4 +1,5 @@
-"""Asks the cluster for a request of etcd's API, and makes the headers of etcd's responses."""
+"""Sends etcd API requests to the cluster with the caller's token and deadline, and builds response
+headers."""
 
 import asyncio
 import hashlib
@@ -68,28 +69,28 @@ from coordd_agent.limits import Quota
 from coordd_agent.requests.dispatch import Requests, time_left
 
 REQUEST_S = 7.0
-"""Time limit of a request that does not wait for others, as in etcd."""
+"""Timeout of a non-blocking request, as in etcd."""
 LEADER_TIMEOUT_S = 2.0
 """How long a read waits for the leader if any other server may answer instead."""
 KEPT_S = 5.0
-"""How long the leader is remembered."""
+"""How long the leader's identity is cached."""
 MAX_HELD_BYTES = 256 * 1024 * 1024
 """Memory for incomplete or waiting requests, and for unsent replies, over all connections."""
 _EVENT_TURNS = 4
-"""Turns of the event loop that an event takes from its arrival to the client's connection. Replies
-to writes wait for as long: servers send a write's events first, and so does etcd."""
+"""Loop iterations that an event needs from its arrival to the client's connection. Write responses
+are delayed equally, to preserve the order of the servers and of etcd: events first."""
 
 R = TypeVar("R")
 
 
 @lru_cache(64)
 def number_of(identity: str) -> int:
-    """Return a number for one of coordd's ids, because ids are numbers in etcd."""
+    """Map a coordd id to a number, because etcd's ids are numeric."""
     return int.from_bytes(hashlib.sha256(identity.encode()).digest()[:8], "big") >> 1 or 1
 
 
 class Backend:
-    """The cluster, as all callers share it, and the limits for memory and requests."""
+    """The cluster connection and the memory and request quotas that all callers share."""
 
     def __init__(
         self,
@@ -129,12 +130,12 @@ class Backend:
         self.pages = Pages(requests)
         self.health = Health(requests)
         self.revision: Index = 0
-        """The newest revision in any answer to this agent."""
+        """The highest revision in any response to this agent."""
         self.id = ""
         self.endpoints = Endpoints(requests, own_token, endpoint)
         self.servers: tuple[ServerInfo, ...] = ()
         self.leader = 0
-        """Number of the server that leads, or that has led last."""
+        """Member id of the current or last known leader."""
         self.state = ServerState(0, 0, 0, disk_full=False)
         """The leader's state. It stays empty with servers of an earlier version."""
         self._asked_at = float("-inf")
@@ -142,16 +143,16 @@ class Backend:
         self.accepted = Accepted()
 
     def hold(self, token: str, host: str) -> Held:
-        """Return what counts the memory of a request. A token that was accepted before has a share
-        of its own. `host` is "" for this one."""
+        """Return the memory account for a request. An already authenticated token has its own share
+        of the quota. `host` is "" for the local host."""
         return Held(self.memory, memory_caller(token, host, self.accepted))
 
     def saw(self, revision: Index) -> None:
         self.revision = max(self.revision, revision)
 
     async def look(self, *, now: bool = False) -> None:
-        """Find out who leads, and the newest revision. With `now`, ask also if that is known from
-        the last 5 s. Raises: CoorddError if nothing is known."""
+        """Refresh the leader and the latest revision. `now` bypasses the 5 s cache. Raises:
+        CoorddError if neither is known."""
         if now or time.monotonic() - self._asked_at > KEPT_S:
             if self._asking is None or self._asking.done():
                 self._asking = asyncio.get_running_loop().create_task(self._ask())
@@ -181,13 +182,13 @@ class Backend:
 
 
 class Caller:
-    """The client of one request. Its methods raise CoorddError for what the cluster refuses."""
+    """The client of one request. Methods raise CoorddError if the cluster refuses the request."""
 
     def __init__(
         self, cluster: Backend, token: str, budget_s: float = REQUEST_S, address: str = "", method: str = ""
     ) -> None:
-        """Ask with this token, or with the default one for "". `address` is that of the client, or
-        "" for the agent itself."""
+        """An empty token means the default token. `address` is the client's, or "" for the agent
+        itself."""
         self.cluster = cluster
         self._address = address
         self.host = other_host(address)
@@ -196,7 +197,7 @@ class Caller:
         self.token = token or cluster.default_token()
         self._deadline = time.monotonic() + budget_s
         self.held = cluster.hold(self.token, self.host)
-        """The memory that the request uses for large answers. It is given back after the response."""
+        """Memory charged for large responses. It is released after the response is sent."""
         self._is_admitted = False
 
     async def require_admission(self) -> None:
@@ -213,20 +214,20 @@ class Caller:
         self._is_admitted = True
 
     def status(self, error: Exception) -> EtcdError:
-        """Return an error as the caller is told of it."""
+        """Convert an error to the status that the client receives."""
         if isinstance(error, DeniedError) and not self.token:
             return NO_USER()
         return status_of(error)
 
     async def note(self, request: wire.Message | None = None, error: Exception | None = None) -> None:
-        """Write the request to the audit log, after its end. `request` is None if it could not be
-        read."""
+        """Write the finished request to the audit log. `request` is None if it could not be
+        parsed."""
         if self.cluster.audit is not None:
-            told = audited.told(self._method, self._address, request, self.status(error) if error else None)
-            await self.cluster.audit.note(self.token, told, changes=self._method not in audited.READING)
+            fields = audited.told(self._method, self._address, request, self.status(error) if error else None)
+            await self.cluster.audit.note(self.token, fields, changes=self._method not in audited.READING)
 
     def allow_more(self) -> None:
-        """Begin the time limit anew, for the next step of a request that waits for others."""
+        """Reset the deadline for the next step of a blocking request."""
         self._deadline = time.monotonic() + REQUEST_S
 
     async def ask(self, body: Body, server: str = "") -> ReplyBody:
@@ -247,9 +248,9 @@ class Caller:
         return found
 
     async def look(self, operation: Operation, consistency: Consistency = "default") -> KvOutcome:
-        """Run an operation that only reads. A `stale` read goes on to the leader if its server has
-        not applied a revision that this agent has already reported. After a restart the agent
-        doesn't know what it reported, so it tries the leader first."""
+        """Run a read-only operation. A `stale` read falls back to the leader if its server has not
+        applied a revision that this agent has already reported. After a restart that revision is
+        unknown, so the agent tries the leader first."""
         query, reported = KvRead(operation), self.cluster.revision
         if consistency != "stale":
             return self._seen(await self.read(query, KvOutcome, consistency))
@@ -303,8 +304,7 @@ class Caller:
         return outcome
 
     async def header(self, revision: Index | None = None) -> wire.Message:
-        """Return the header of a response. Without `revision` it has the newest one, and with 0
-        none."""
+        """Return a response header. `revision` defaults to the latest one; 0 omits it."""
         cluster = self.cluster
         await cluster.look()
         return wire.ResponseHeader(
@@ -315,12 +315,12 @@ class Caller:
         )
 
     async def authorizer(self) -> Authorizer:
-        """Return what the token may do. Raises: DeniedError for a token that does not exist."""
+        """Return the token's authorizer. Raises: DeniedError if the token does not exist."""
         return await self.cluster.authorizers.of(self.token)
 
 
 def _shown_by(operation: Operation) -> OperationResult | None:
-    """Return the result of an operation that took effect, or None if that depends on the keys."""
+    """Infer the result of an applied operation, or return None if it depends on the stored keys."""
     if not isinstance(operation, Choice):
         return _shown_by_part(operation, ())
     there = {one.key for one in operation.compare if one.operator == "=" and one.number and one.end is None}
@@ -329,7 +329,7 @@ def _shown_by(operation: Operation) -> OperationResult | None:
 
 
 def _shown_by_part(operation: Operation, there: Container[str]) -> OperationResult | None:
-    """Do the same for an operation before which the keys in `there` existed."""
+    """Like `_shown_by`, given that the keys in `there` existed before the operation."""
     if isinstance(operation, Put) and not operation.previous:
         return PutDone()
     if isinstance(operation, DeleteRange) and not operation.previous and operation.end is None:

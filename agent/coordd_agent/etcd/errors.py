@@ -1,4 +1,4 @@
-"""Turns errors into etcd's codes and texts. Clients compare both."""
+"""Maps errors to etcd's status codes and messages. Clients match on both."""
 
 from typing import NamedTuple
 
@@ -77,8 +77,8 @@ _BY_TEXT = (
     ("a value has at most", _Known(INVALID, "etcdserver: request is too large")),
     ("the command has", _Known(INVALID, "etcdserver: request is too large")),
 )
-"""Errors of the state (`coordd/state/keys/etcd_operations.py`), by words in their texts. They have no
-codes of their own, because only this API would use them."""
+"""State machine errors (`coordd/state/keys/etcd_operations.py`), matched by substring. They have no
+error codes, because only this API would use them."""
 _LIMITS = (
     ("a key has 1 to", "key_size", ""),
     ("a value has at most", "request_bytes", ""),
@@ -97,7 +97,8 @@ _LIMITS = (
     ("a session's TTL is", "lease_ttl", ""),
     (TTL_TOO_LARGE.text, "lease_ttl", ""),
 )
-"""Refusals at a limit: words in the error's text, the limit's name, and the setting that raises it."""
+"""Limit violations: a substring of the error, the limit's name, and the setting that raises the
+limit."""
 _KINDS: tuple[tuple[type[CoorddError], int], ...] = (
     (NotFoundError, NOT_FOUND),
     (InvalidError, INVALID),
@@ -107,8 +108,8 @@ _KINDS: tuple[tuple[type[CoorddError], int], ...] = (
 
 
 def of_fault(error: CoorddError) -> EtcdError:
-    """Return etcd's error. After `UNAVAILABLE`, clients try again at another endpoint. If the
-    request may have taken effect, the text says so."""
+    """Convert an error to etcd's. Clients retry `UNAVAILABLE` at another endpoint. If the request
+    may have taken effect, the message says so."""
     if isinstance(error, RequestError) and (known := _BY_CODE.get(error.code)) is not None:
         return known()
     if isinstance(error, DeniedError):

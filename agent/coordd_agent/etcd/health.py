@@ -1,5 +1,4 @@
-"""Finds out whether the cluster has a leader, for probes and for clients that leave an endpoint
-without one."""
+"""Detects whether the cluster has a leader, for probes and for clients that require one."""
 
 import asyncio
 import time
@@ -10,15 +9,15 @@ from coordd.messages.query import ResolveToken
 from coordd_agent.requests.dispatch import Requests
 
 ANSWER_S = 2.0
-"""Time for the leader to answer."""
+"""Timeout for the leader's response."""
 KEPT_S = 1.0
-"""How long an answer is valid."""
+"""How long a result is cached."""
 MAX_UNANSWERED = 2
-"""After so many questions in a row without an answer, the leader counts as lost."""
+"""Consecutive failed probes after which the leader is considered lost."""
 
 
 class Health:
-    """Asks the leader on behalf of all who want to know, with one question at a time."""
+    """Probes the leader for all callers, with at most one request in flight."""
 
     def __init__(self, requests: Requests) -> None:
         self.is_starting = False
@@ -30,7 +29,7 @@ class Health:
         self._watching: asyncio.Task[None] | None = None
 
     async def answers(self) -> bool:
-        """Return whether a leader answers that has a majority behind it."""
+        """Return whether a leader with a quorum responds."""
         if self._asking is None or (self._asking.done() and time.monotonic() - self._asked_at > KEPT_S):
             self._asking = asyncio.get_running_loop().create_task(self._ask())
         return await asyncio.shield(self._asking)
@@ -47,7 +46,7 @@ class Health:
             self._asked_at = time.monotonic()
 
     async def lost(self) -> None:
-        """Return once the leader has not answered for some time."""
+        """Wait until the leader is considered lost."""
         if self._watching is None or self._watching.done():
             self._watching = asyncio.get_running_loop().create_task(self._watch())
         watching = self._watching

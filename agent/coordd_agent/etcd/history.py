@@ -13,11 +13,12 @@ _MIN_RETRY_S, _MAX_RETRY_S = 0.05, 2.0
 
 
 async def enable_history(cluster: Backend, is_enrolling: Callable[[], bool]) -> None:
-    """Retry until the cluster agrees, as it does once all servers support the history. An operator's
-    decision about the history stays. Nothing is sent while the agent waits for its first token.
+    """Enable the key history, retrying until all servers support it.
 
-    Readiness probes fail until then, and requests wait during the first `REQUEST_S`. An agent whose
-    token is denied counts as ready: it can't check the history, and clients have their own tokens.
+    An operator's explicit setting is not overridden. Nothing is sent while the agent waits for its
+    first token. Until the history is enabled, readiness probes fail, and requests wait during the
+    first `REQUEST_S`. An agent whose token is denied counts as ready: it can't check the history,
+    and clients have their own tokens.
     """
     timer = asyncio.get_running_loop().call_later(REQUEST_S, cluster.prepared.set)
     backoff = Backoff(_MIN_RETRY_S, _MAX_RETRY_S)

@@ -1,4 +1,4 @@
-"""Converts keys, ranges and leases: bytes and numbers in etcd, text in coordd
+"""Converts keys, ranges and leases between etcd's bytes and numbers and coordd's strings
 (`coordd/messages/key_bytes.py`)."""
 
 from coordd.messages.key_bytes import behind, bound_of, byte_range, bytes_of, spelled, text_of
@@ -8,19 +8,19 @@ from coordd_agent.etcd.errors import EMPTY_KEY
 __all__ = ["ALL", "bytes_of", "key_of", "key_value", "lease_of", "range_of", "rest_of", "session_of"]
 
 ALL = b"\0"
-"""As the key of a range: from the first key on. As its end: up to the last key."""
+"""An open bound: the first key as `key`, and no upper limit as `range_end`."""
 
 
 def key_of(key: bytes) -> str:
-    """Return a key as text. Raises: EtcdError if it is empty."""
+    """Convert a key to a string. Raises: EtcdError if it is empty."""
     if not key:
         raise EMPTY_KEY()
     return text_of(key)
 
 
 def range_of(key: bytes, end: bytes) -> tuple[str, str | None]:
-    """Return the first key of a range, and the text before which it ends: None for a single key, ""
-    for no end. Raises: EtcdError."""
+    """Return the start and the exclusive end of a range. The end is None for a single key, and ""
+    if unbounded. Raises: EtcdError."""
     if not end or end == key + b"\0":
         return key_of(key), None
     if not key:
@@ -34,7 +34,7 @@ def range_of(key: bytes, end: bytes) -> tuple[str, str | None]:
 
 
 def rest_of(key: str, end: str, last: str, *, descending: bool = False) -> tuple[str, str | None]:
-    """Return what is left of a range, beginning with the last key that was read."""
+    """Return the remainder of a range, starting at the last key that was read."""
     whole, shown = byte_range(key, end), bytes_of(last)
     if descending:
         return range_of(whole.first or ALL, shown + b"\0")
@@ -52,14 +52,14 @@ def session_of(lease: int) -> str:
 
 
 def lease_of(session: str) -> int:
-    """Return the lease for a session, or 0 if the session is none."""
+    """Return the lease id of a session, or 0 if the session is not a lease."""
     number = lease_number(session)
     return number - (1 << 64) if number >> 63 else number
 
 
 def key_value(pair: KvPair) -> dict[str, bytes | int]:
-    """Return the fields of a `KeyValue`, which protobuf takes in its place. For a list of keys that
-    is faster than to set the fields one by one."""
+    """Return the fields of a `KeyValue`, which protobuf accepts instead of a message. For a list of
+    keys, this is faster than setting each field."""
     fields: dict[str, bytes | int] = {
         "key": bytes_of(pair.key),
         "create_revision": pair.create_index,

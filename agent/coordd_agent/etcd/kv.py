@@ -46,15 +46,15 @@ from coordd_agent.etcd.ranges import Cursor, Order, collect, open_range
 Operator: TypeAlias = Literal["=", "!=", ">", "<"]
 
 MAX_PARTS = 2048
-"""Most operations, comparisons and inner transactions in a transaction. The cluster allows 1,024
-operations and comparisons, and does not count the inner transactions themselves."""
+"""Maximum total of operations, comparisons and nested transactions in a transaction. The cluster
+allows 1,024 operations and comparisons, and does not count nested transactions."""
 DELETE_S = 30.0
-"""Time limit of a deletion. Thousands of keys are deleted as one change, which takes a busy machine
-some time. `etcdctl check perf` waits as long."""
+"""Timeout of a deletion. Thousands of keys are deleted atomically, which is slow on a busy machine.
+`etcdctl check perf` uses the same timeout."""
 _MOST = (1 << 63) - 1
 _LESS_THAN_ALL: dict[Operator, Operator] = {">": "<", "!=": "!=", "=": "=", "<": ">"}
-"""Operators for comparisons with a negative number, which the cluster does not know. The greatest
-number takes its place, with the opposite operator."""
+"""The cluster can't compare with negative numbers. Such a comparison uses the largest number
+instead, with the opposite operator."""
 _DESCEND = value_of("SortOrder", "DESCEND")
 _TARGETS: tuple[Attribute, ...] = ("key", "version", "create", "modify", "value")
 _COMPARED = ("version", "create_revision", "mod_revision", "value", "lease")
@@ -154,23 +154,23 @@ async def _compact(caller: Caller, request: Message) -> Message:
 
 
 async def _whole_results(caller: Caller, request: Message, choice: Choice, outcome: KvOutcome) -> Chosen:
-    """Return the results of a transaction, with all of its ranges. Raises: EtcdError if the
-    transaction has changed the rest of one."""
+    """Return a transaction's results with every range read to its end. Raises: EtcdError if the
+    transaction modified the unread part of a range."""
     chosen = expect(outcome.result, Chosen)
     steps = list(_run(request, choice, chosen))
     results = [result for _, _, result in steps]
-    for place, (asked, operation, result) in enumerate(steps):
+    for position, (op_request, operation, result) in enumerate(steps):
         if not isinstance(operation, ReadRange) or not isinstance(result, Range):
             continue
         revision = outcome.revision
         if result.cut:
-            before, after = ([one for _, one, _ in part] for part in (steps[:place], steps[place + 1 :]))
+            before, after = ([step for _, step, _ in part] for part in (steps[:position], steps[position + 1 :]))
             if _changes(after, operation):
                 if _changes(before, operation):
                     raise EtcdError(EXHAUSTED, "coordd: the transaction is done, but its answer is too large")
                 revision = min(outcome.revision, outcome.index - 1)
         cursor = Cursor(caller, replace(operation, revision=operation.revision or revision))
-        results[place] = await collect(cursor, result, _order(asked.request_range))
+        results[position] = await collect(cursor, result, _order(op_request.request_range))
     return _with_results(chosen, iter(results))
 
 
@@ -250,8 +250,8 @@ def _order(request: Message) -> Order | None:
 
 
 def _sorts_the_first(request: Message) -> bool:
-    """Return whether only the first keys are sorted. With a limit and a sort target but no order,
-    etcd takes the first keys up to the limit, and one more, and sorts these."""
+    """Return whether the limit applies before sorting. With a limit and a sort target but no order,
+    etcd reads the first `limit` + 1 keys and sorts only those."""
     if not request.sort_target or request.sort_order or request.limit <= 0:
         return False
     return not _has_revision_filter(request)
@@ -282,8 +282,8 @@ def _deleting(request: Message) -> DeleteRange:
 
 
 def _require_few(request: Message, left: int = MAX_PARTS) -> int:
-    """Count the parts of a transaction before they are converted, which takes long. Returns how
-    many of `left` remain. Raises: EtcdError."""
+    """Check the size of a transaction before the expensive conversion. Return how much of the
+    budget `left` remains. Raises: EtcdError."""
     left -= len(request.compare) + len(request.success) + len(request.failure)
     if left < 0:
         raise EtcdError(INVALID, "etcdserver: too many operations in txn request")
@@ -339,7 +339,7 @@ async def _answer(caller: Caller, outcome: KvOutcome) -> Message:
 
 
 def _shown(result: OperationResult) -> Message:
-    """Return a result as a response without headers."""
+    """Convert a result to a response without headers."""
     match result:
         case Range():
             return wire.RangeResponse(kvs=map(key_value, result.pairs), more=result.more, count=result.count)

@@ -18,11 +18,11 @@ from coordd_agent.etcd.method import Method
 from coordd_agent.etcd.ranges import collect, open_range
 
 SHORTEST_S = 2
-"""A shorter TTL is lengthened, as in etcd."""
+"""Shorter TTLs are raised to this minimum, as in etcd."""
 
 
 async def grant(caller: Caller, ttl_s: int, lease: int = 0) -> int:
-    """Create a lease, and return its number, which is random for 0. Raises: EtcdError."""
+    """Grant a lease and return its id. An id of 0 requests a random one. Raises: EtcdError."""
     if ttl_s > MAX_LEASE_TTL_S:
         raise TTL_TOO_LARGE()
     lease = lease or secrets.randbits(62) + 1
@@ -36,7 +36,7 @@ async def grant(caller: Caller, ttl_s: int, lease: int = 0) -> int:
 
 
 async def revoke(caller: Caller, lease: int) -> None:
-    """End a lease, which deletes its keys. Raises: EtcdError if there is no such lease."""
+    """Revoke a lease, which deletes its keys. Raises: EtcdError if the lease does not exist."""
     session = session_of(lease)
     if not session or not (await caller.read(ListSessions(id=session), Sessions)).sessions:
         raise LEASE_NOT_FOUND()
@@ -50,7 +50,8 @@ async def keep_alive(caller: Caller, lease: int) -> int:
 
 
 async def _left(caller: Caller, request: RenewSession) -> int | None:
-    """Return the seconds that a lease has left, rounded down as in etcd, or None if it is gone."""
+    """Return a lease's remaining TTL in seconds, rounded down as in etcd, or None if it does not
+    exist."""
     try:
         return expect(await caller.ask(request), Renewed).ttl_ms // 1000
     except NotFoundError:

@@ -1,8 +1,8 @@
-"""etcd's Lock and Election services: locks as keys, in the way that all of etcd's clients share.
+"""etcd's Lock and Election services, compatible with the lock recipe of etcd's clients.
 
-A client that wants the lock `NAME` puts a key `NAME/<its lease>`, which is its claim. The oldest of
-these keys has the lock, or leads. Each client waits until the key just before its own is deleted.
-If a client dies, its lease ends, and its key with it.
+To acquire the lock `NAME`, a client puts the key `NAME/<lease id>`, called its claim. The oldest
+claim holds the lock, or is the leader. Each waiter watches the claim just before its own. If a
+client dies, its lease expires and its claim is deleted.
 """
 
 import asyncio
@@ -34,7 +34,7 @@ from coordd_agent.etcd.method import Method
 from coordd_agent.etcd.watch import next_change
 
 OWN_LEASE_S = 60
-"""TTL of the lease that a client without one gets."""
+"""TTL of the lease that is granted to a client that supplies none."""
 
 
 class Claim(NamedTuple):
@@ -44,8 +44,8 @@ class Claim(NamedTuple):
 
 
 async def claim(caller: Caller, name: bytes, lease: int, value: bytes) -> Claim:
-    """Make a claim, and return once it is the oldest. If the caller is cancelled before that, its
-    key is deleted, unless it was there before. Raises: EtcdError if the lease has ended."""
+    """Create a claim and wait until it is the oldest. On cancellation the key is deleted, unless it
+    already existed. Raises: EtcdError if the lease has expired."""
     prefix = key_of(name + b"/")
     lease = lease or await grant(caller, OWN_LEASE_S)
     key = f"{prefix}{lease & (1 << 64) - 1:x}"
@@ -104,7 +104,7 @@ async def _before(caller: Caller, prefix: str, mine: Claim) -> tuple[KvPair, Ind
 
 
 async def _gone(caller: Caller, before: tuple[KvPair, Index]) -> None:
-    """Wait until a key is deleted. Changes of its value don't count."""
+    """Wait until a key is deleted, ignoring updates."""
     pair, revision = before
     deleted = False
     while not deleted:
@@ -113,7 +113,7 @@ async def _gone(caller: Caller, before: tuple[KvPair, Index]) -> None:
 
 
 async def _forget(caller: Caller, putting: "asyncio.Task[KvOutcome]", key: str, lease: int) -> None:
-    """Delete the key of a claim, even if the command that puts it is still under way."""
+    """Delete a claim's key, even if its put is still in flight."""
     try:
         outcome = await putting
         if expect(outcome.result, Chosen).succeeded:

@@ -81,15 +81,15 @@ async def _change_members(caller: Caller, request: Message) -> Message:
 
 
 async def _info(caller: Caller) -> Info:
-    """Return the leader's figures. Raises: CoorddError."""
+    """Return the leader's metrics. Raises: CoorddError."""
     await caller.cluster.look(now=True)
     leader = next((one.client_address for one in caller.cluster.servers if one.leader), "")
     return expect(await caller.ask(InfoRequest(), leader), Info)
 
 
 async def _status(caller: Caller, request: Message) -> Message:
-    """Return the cluster's status. As in etcd, this needs no permission: `etcdctl endpoint status`
-    has none, nor have programs that look for the endpoint of the leader."""
+    """Return the cluster's status. As in etcd, no permission is required: `etcdctl endpoint status`
+    and programs that look for the leader's endpoint have none."""
     has_leader = await _refresh_status(caller.cluster)
     state = caller.cluster.state
     errors = [] if has_leader else [NO_LEADER.text]
@@ -107,8 +107,8 @@ async def _status(caller: Caller, request: Message) -> Message:
 
 
 async def _refresh_status(cluster: Backend) -> bool:
-    """Read the leader's state, and return whether there is a leader. Without one, this returns
-    before the 5 s that etcdctl waits."""
+    """Read the leader's state, and return whether there is a leader. Without one, return within
+    etcdctl's 5 s timeout."""
     if not await cluster.health.answers():
         return False
     with suppress(TimeoutError):
@@ -130,7 +130,7 @@ async def _alarm(caller: Caller, request: Message) -> Message:
 
 
 async def _defragment(caller: Caller, request: Message) -> Message:
-    """Do nothing: the file of the state shrinks by itself."""
+    """Do nothing: the database file shrinks automatically."""
     await caller.authorizer()
     return wire.DefragmentResponse()
 
@@ -181,7 +181,8 @@ async def _move_leader(caller: Caller, request: Message) -> Message:
 
 _PIECE = 32 * 1024
 _BLOCK, _SUM = 512, 32
-"""Sizes of a block and of the checksum. `etcdctl snapshot save` demands whole blocks, and a checksum after them."""
+"""Block and checksum sizes. `etcdctl snapshot save` requires whole blocks followed by a
+checksum."""
 
 
 async def _snapshot(caller: Caller, requests: AsyncIterator[Message]) -> AsyncIterator[Message]:

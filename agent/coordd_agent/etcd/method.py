@@ -26,21 +26,22 @@ class Method(NamedTuple):
     name: str
     """Name of the gRPC method with its service, such as `etcdserverpb.KV/Range`."""
     path: str
-    """Path at the JSON gateway, after `/v3/`. Several paths are separated by spaces."""
+    """Path in the JSON gateway, after `/v3/`. Multiple paths are separated by spaces."""
     request: str
-    """Name of the request's message in `protocol.py`."""
+    """Name of the request message in `proto/`."""
     run: Any
     """The function, a `Unary` or a `Streaming` one."""
     is_stream: bool = False
     seconds: float = REQUEST_S
-    """Time limit. A client can set a shorter one."""
+    """Timeout. A client can set a shorter one."""
     waits: bool = False
-    """Whether the method waits for others. It is then cancelled when its client disconnects."""
+    """Whether the method blocks on other clients. If so, it is cancelled when its client
+    disconnects."""
     errors_are_unknown: bool = False
     """Whether all errors have the code 2 (`UNKNOWN`), as they do in etcd for some methods."""
 
     async def answer(self, caller: Caller, request: Message) -> Message | Chunk:
-        """Call a method that is no stream, and write it to the audit log. Raises: EtcdError."""
+        """Call a unary method and write it to the audit log. Raises: EtcdError."""
         try:
             await caller.require_admission()
             response: Message | Chunk = await self.run(caller, request)

@@ -1,8 +1,8 @@
-"""Reads changes of keys for watches. Those at the same position with the same token share one read,
-whose events are converted to etcd's messages only once.
+"""Reads key changes for watches. Watches with the same position and token share one read, whose
+events are encoded only once.
 
-Blocking reads have quotas, but etcd has no limit on watches. So a watch that gets no blocking read
-polls instead. All such watches share one rate, and their events are late but complete.
+Blocking reads have quotas, but etcd does not limit watches. So a watch that is over the quota polls
+instead. All polls share one rate limit; their events are delayed but never lost.
 """
 
 import asyncio
@@ -23,7 +23,8 @@ from coordd_agent.etcd.protocol import value_of
 from coordd_agent.requests.dispatch import Requests
 
 KEPT_S, MAX_KEPT = 0.5, 16
-"""How long a page with events is kept for later watches, and how many pages are kept."""
+"""How long a page with events is cached for later watches, and the maximum number of cached
+pages."""
 POLLS_PER_S, MAX_POLLS = 500, 64
 """The rate of all polls together, and how many may be in flight."""
 MIN_POLL_DELAY_S = 0.2
@@ -34,7 +35,7 @@ class Event(NamedTuple):
     type: int
     revision: Index
     encoded: bytes
-    """The event as bytes of a `WatchResponse`. They are made once for all clients."""
+    """The event, encoded once for all clients as part of a `WatchResponse`."""
 
 
 class Page(NamedTuple):
@@ -61,7 +62,7 @@ class Pages:
 
     @property
     def awaited(self) -> bool:
-        """Return whether a watch waits for changes, or was told some a moment ago."""
+        """Return whether a watch is waiting for changes or has just received some."""
         return bool(self._asked)
 
     async def next(self, body: Read, token: str, budget_s: float) -> Page:
@@ -82,7 +83,7 @@ class Pages:
                 asked.page.cancel()
 
     async def _judge(self, body: Read, token: str, budget_s: float) -> None:
-        """Raises: CoorddError if the token may no longer read a page that was kept for it."""
+        """Authorize the token again before it gets a cached page. Raises: CoorddError."""
         assert isinstance(body.query, ListKvEvents)
         now = replace(body.query, revision=BEHIND_ALL, place=0, previous=False)
         await self._requests.ask(Read(now), token, budget_s)
@@ -110,8 +111,8 @@ class Pages:
             self._polls -= 1
 
     def _answered(self, key: tuple[Read, str], page: "asyncio.Future[Page]") -> None:
-        """Keep a page with events for a moment. One without events is dropped: a client that got it
-        asks the same again, and must then wait at a server."""
+        """Cache a page with events briefly. An empty page is not cached: its client repeats the
+        same query, which must then block at a server."""
         if page.cancelled():
             return
         if page.exception() is None and page.result().events and self._kept < MAX_KEPT:

@@ -1,9 +1,8 @@
-"""Derives the secrets of etcd's users from their passwords, and names of policies from those of
-roles.
+"""Derives token secrets from the passwords of etcd users, and policy names from role names.
 
-Each secret takes some 50 ms of processor time, so only one is derived at a time. Hosts take turns, and so
-do the users of each host. While somebody guesses passwords, everybody else waits for only one or
-two of the guesses. A password that was accepted before is remembered, and not derived again.
+A derivation costs about 50 ms of CPU time, so only one runs at a time, scheduled round-robin by
+host and then by user. A password-guessing client therefore delays others by only one or two
+derivations. Accepted passwords are cached and not derived again.
 """
 
 import asyncio
@@ -20,7 +19,7 @@ from coordd_agent.limits import Quota
 MAX_AT_ONCE = 256
 _OF_USER = Share(1 / 16, "for this user")
 _COST = 1 << 14
-"""The cost parameter of scrypt, which means some 50 ms and 16 MiB."""
+"""The scrypt cost parameter: about 50 ms and 16 MiB."""
 _MAX_PROVEN = 1024
 
 
@@ -51,7 +50,7 @@ class Passwords:
         return await asyncio.shield(work)
 
     def prove(self, salt: str, user: str, password: str, secret: str) -> None:
-        """Remember the secret of this password, after the cluster has accepted it."""
+        """Cache the secret of a password that the cluster has accepted."""
         self._proven[self._digest(salt, user, password)] = secret
         if len(self._proven) > _MAX_PROVEN:
             self._proven.popitem(last=False)
@@ -60,7 +59,7 @@ class Passwords:
         return hashlib.blake2b("\0".join(parts).encode(), key=self._key).digest()
 
     async def _turn(self, host: str, user: str) -> None:
-        """Wait until this request may use the processor. Raises: BusyError."""
+        """Wait for this request's turn to derive a secret. Raises: BusyError."""
         if not self._busy:
             self._busy = True
             return

@@ -1,5 +1,5 @@
-"""Answers `/health`, `/livez` and `/readyz` at etcd's port, also without a token and without the
-certificate that all other clients must have: kubelet has none."""
+"""Serves `/health`, `/livez` and `/readyz` on the etcd port. They require no token or client
+certificate, because kubelet has none."""
 
 from dataclasses import dataclass
 from urllib.parse import parse_qs

@@ -33,8 +33,7 @@ class Order(NamedTuple):
     keys_only: bool = False
 
     def of(self, pairs: list[KvPair]) -> list[KvPair]:
-        """Sort the keys, and cut the list at the limit. Equal ones stay in the order of their
-        names."""
+        """Sort the keys and apply the limit. Ties stay in key order."""
         ordered = sorted(pairs, key=attrgetter(_FIELDS.get(self.by, self.by)), reverse=self.descending)
         return ordered[: self.limit or None]
 

@@ -52,7 +52,7 @@ MAX_WATCHES = 100_000
 WAIT_MS = 30_000
 FRAGMENT_BYTES = 1536 * 1024
 PAUSE_S = 0.2
-"""Pause before the cluster is asked again after an error."""
+"""Delay before a retry after an error."""
 _PARALLEL_READS = 16
 """Maximum number of concurrent reads for the progress requests of one stream."""
 _NO_WATCH = -1
@@ -62,10 +62,12 @@ T = TypeVar("T")
 
 
 async def follow(caller: Caller, query: ListKvEvents, wait_ms: int = WAIT_MS) -> AsyncGenerator[Page]:
-    """Return every page of changes after the query's position. Empty pages come too, after
-    `wait_ms` at most, to tell how far the cluster is. Changes of the leader and restarts of servers
-    don't end this. Raises: CompactedError, also if the keys move to another cluster, whose
-    revisions are others; DeniedError."""
+    """Yield every page of changes after the query's position.
+
+    An empty page reports the cluster's revision at least every `wait_ms`. Leader changes and server
+    restarts do not stop the iteration. Raises: CompactedError, including when the keys move to
+    another cluster with unrelated revisions; DeniedError.
+    """
     index = max(1, query.revision)
     cluster: int | None = None
     cluster_id = ""
@@ -94,11 +96,12 @@ async def next_change(caller: Caller, query: ListKvEvents) -> KvEvents:
         async for page in pages:
             if page.events:
                 return page.found
-    raise InvariantError("following never ends by itself")
+    raise InvariantError("follow() returned unexpectedly")
 
 
 class _Timeline:
-    """What one stream has sent of one cluster's revisions. Each Raft group counts its own."""
+    """A stream's progress in the revisions of one cluster. Each Raft group has its own
+    revisions."""
 
     def __init__(self, group: int, cluster_id: str) -> None:
         self._group = group
@@ -139,8 +142,8 @@ class _Watch:
         timeline: _Timeline,
         compacted: Index,
     ) -> None:
-        """Watch from the query's position on. The watch ends with an error if it meets an event
-        from before `compacted`, the last compaction when it began."""
+        """Watch from the query's position. The watch fails if it meets an event older than
+        `compacted`, the compaction revision when it started."""
         self.number = number
         self.query = query
         self.timeline = timeline
@@ -173,7 +176,8 @@ class _Watch:
             await self._stream.close(self, cancel_reason=await self._stream.refusal(self._request, error))
 
     def _wanted(self, events: Sequence[Event]) -> Sequence[Event]:
-        """Return the events that pass the filters, which are the numbers of types to leave out."""
+        """Return the events that pass the filters. Each filter is the number of an event type to
+        omit."""
         return [one for one in events if one.type not in self._filters] if self._filters else events
 
     async def _send(self, waiting: list[Event], revision: Index) -> None:
@@ -244,19 +248,19 @@ def _complete_revision(page: KvEvents) -> Index:
 
 
 def _parts(events: Sequence[Event]) -> Iterator[tuple[Sequence[Event], bool]]:
-    """Split events into parts for one message each. The second value says whether another one
-    follows."""
+    """Split events into fragments of one message each. Yield each fragment and whether more
+    follow."""
     begin = size = 0
-    for place, event in enumerate(events):
+    for position, event in enumerate(events):
         size += len(event.encoded)
-        if size > FRAGMENT_BYTES and place > begin:
-            yield events[begin:place], True
-            begin, size = place, len(event.encoded)
+        if size > FRAGMENT_BYTES and position > begin:
+            yield events[begin:position], True
+            begin, size = position, len(event.encoded)
     yield events[begin:], False
 
 
 class _WithEvents:
-    """A response with events that are already encoded, which took half of a watch's time. They are
+    """A response with pre-encoded events, because encoding is half of a watch's cost. They are
     decoded only for JSON."""
 
     DESCRIPTOR = wire.WatchResponse.DESCRIPTOR
@@ -411,7 +415,8 @@ class _Stream:
         await self.enqueue([created])
 
     def _number(self, wanted: int) -> int:
-        """Return the number for a new watch: the wanted one, or the next for 0. Raises: EtcdError."""
+        """Return the id for a new watch: the requested id, or the next free one for 0. Raises:
+        EtcdError."""
         if len(self._watches) >= MAX_WATCHES:
             record_refusal("watches_per_stream", f"more than {MAX_WATCHES} watches on one stream")
             raise EtcdError(0, f"coordd: more than {MAX_WATCHES} watches on one stream")
@@ -504,7 +509,7 @@ class _Stream:
 
 
 def _reason(error: EtcdError) -> str:
-    """Return an error as Go programs write a gRPC status."""
+    """Format an error the way Go formats a gRPC status."""
     return f"rpc error: code = {_NAMES.get(error.code, error.code)} desc = {error.text}" if error.code else error.text
 
 

@@ -23,13 +23,13 @@ from coordd_agent.httpserver.rate_limit import other_host
 from coordd_agent.limits import record_refusal
 
 MAX_MESSAGE_BYTES = 2 * 1024 * 1024
-"""Largest message, as in etcd: a request of 1.5 MiB and some room for what is around it."""
+"""Maximum message size, as in etcd: a 1.5 MiB request plus overhead."""
 STREAM_BYTES = 4 * 1024
-"""Memory that is counted for a streaming call, in addition to that of any stream."""
+"""Memory charged for a streaming call, on top of the charge for every HTTP/2 stream."""
 _MAX_ERROR_LENGTH = 1024
 """Longest error message, in characters. Its header must fit into one frame."""
 MAX_WAITING = 16
-"""Unread requests of one stream after which the client may send no more."""
+"""Number of unread requests on a stream at which backpressure starts."""
 _SLICE_BYTES = 256 * 1024
 
 
@@ -49,7 +49,7 @@ class Calls:
 
     def begin(self, stream: Stream) -> Receiver:
         """Return the receiver of a stream's data. Requests with an `Origin` go to the gateway,
-        which judges which web pages may ask."""
+        which checks the origin."""
         if stream.headers.get("content-type", "").startswith("application/grpc") and "origin" not in stream.headers:
             return GrpcCall(stream, self)
         return Exchange(stream, self.answers, self.cluster.memory)
@@ -156,7 +156,7 @@ class GrpcCall:
             task.cancel()
 
     async def _led(self, work: Coroutine[None, None, None]) -> None:
-        """Do the work if there is a leader, and end the call with an error otherwise."""
+        """Run the work if there is a leader; otherwise fail the call."""
         if await self._cluster.health.answers():
             await work
         else:
@@ -166,7 +166,7 @@ class GrpcCall:
         return Caller(self._cluster, self._token, self._seconds(method), self._stream.address, method.name)
 
     def _seconds(self, method: Method) -> float:
-        """Return the call's time limit: that of the client, or that of the method if it is shorter."""
+        """Return the call's timeout: the smaller of the client's and the method's."""
         if (named := self._stream.headers.get("grpc-timeout")) is None:
             return method.seconds
         given = re.fullmatch(r"(\d{1,8})([HMSmun])", named)
@@ -280,4 +280,4 @@ def _decoded(kind: str, data: bytes) -> Message:
     try:
         return message_class(kind).FromString(data)
     except DecodeError as error:
-        raise EtcdError(INTERNAL, f"the request is no {kind}: {error}") from error
+        raise EtcdError(INTERNAL, f"the request is not a valid {kind}: {error}") from error

@@ -1,7 +1,7 @@
 """Decodes the header blocks of one HTTP/2 connection.
 
-Clients send the same block with each call, and hpack took a third of the call's time. So decoded
-blocks are remembered, until one changes the table on which their meaning depends.
+Clients send the same block with each call, and HPACK decoding is a third of a call's cost. So
+decoded blocks are cached until the dynamic table changes.
 """
 
 from collections.abc import Mapping
@@ -11,7 +11,7 @@ import hpack
 __all__ = ["Headers"]
 
 MAX_KNOWN, LONGEST_KNOWN = 8, 512
-"""How many blocks are remembered, and the longest of them in bytes."""
+"""Maximum number of cached blocks, and the maximum size of one in bytes."""
 
 
 class Headers:
@@ -34,8 +34,8 @@ class Headers:
         return headers
 
     def _table(self) -> tuple[object, tuple[int, int]]:
-        """Return something that changes with the table: its newest entry, which is a new object
-        even if its text is the same, and its size."""
+        """Return a fingerprint of the dynamic table: its size and its newest entry, which is a new
+        object even if its content is the same."""
         table = self._decoder.header_table
         entries = table.dynamic_entries
         return entries[0] if entries else None, (len(entries), table.maxsize)

@@ -1,7 +1,7 @@
 """The part of HTTP/2 that a gRPC server needs: the frames, streams and windows of one connection.
 
 The package `hpack` decodes headers. The package `h2` could do the rest, but a call would take six
-times as much processor time, as it does with `grpcio` (agent/DESIGN.md has the figures).
+times as much CPU time, as it does with `grpcio` (agent/DESIGN.md has the benchmarks).
 
 The agent limits what a client can send: the size of headers and frames, and the data on each stream
 (`stream.py`). Streams have no limit by number; each counts against the API's memory quota. Clients
@@ -51,24 +51,24 @@ STREAM_BYTES = 4 * 1024
 MAX_BACKLOG, MAX_BACKLOG_IF_SCARCE = 1024, 16
 """Unanswered calls at which a connection stops reading, normally and while memory is scarce."""
 _BACKLOG_BYTES = 16 * 1024
-"""A call counts once more for each so many bytes of its request."""
+"""Each multiple of this request size adds one to a call's backlog weight."""
 MAX_UPLOADS = 8
 """Unary requests of a connection that get more than their first window while memory is scarce."""
 MAX_RANGES = 128
-"""Ranges of a connection that are being read or sent; further ones wait. Their responses would pile
-up at a slow client. So many of the largest values fit into the memory quota."""
+"""Maximum concurrent range calls per connection; further ones wait, because responses would pile up
+at a slow client. This many maximum-size values fit in the memory quota."""
 FRAMES_PER_TURN = 1024
 _BYTES_PER_FRAME = 16
-"""Parsing so many bytes of headers or settings takes about as long as handling a frame."""
+"""Parsing this many bytes of headers or settings costs about as much as handling one frame."""
 MAX_FRAME = 16 * 1024
 MAX_HEAD_BYTES = 16 * 1024
 CONNECTION_WINDOW = 4 * 1024 * 1024
-"""Bytes that a client may send on all streams before it is allowed more."""
+"""The connection's flow-control window for incoming data."""
 WRITE_S = 60.0
 """A client that is too slow to read its replies is disconnected after this time."""
 LOOK_S = 20.0
-"""How often a connection with streams is checked. A client that was silent since then gets a PING.
-"""
+"""Keepalive interval of a connection with streams. A client that was silent for one interval gets a
+PING."""
 
 _DATA, _HEADERS, _PRIORITY_FRAME, _RESET, _SETTINGS, _PUSH, _PING, _GOAWAY, _WINDOW, _CONTINUATION = range(10)
 _ACK = 0x1
@@ -90,9 +90,10 @@ class Http2(asyncio.Protocol):
         self.deadline = math.inf
         """When the server is to call `expire`, by the monotonic clock."""
         self.crowded: Reply | None = None
-        """The refusal if there are too many connections. This one is then closed at once."""
+        """The error reply if the connection limit is exceeded. The connection is then closed
+        immediately."""
         self.window = STREAM_WINDOW
-        """Bytes that the agent may still send on all streams together."""
+        """The connection's remaining send window."""
         self.stream_window = STREAM_WINDOW
         self.max_frame = MAX_FRAME
         self.is_slow = False
@@ -123,15 +124,15 @@ class Http2(asyncio.Protocol):
         self._is_paused = self._will_resume = False
         self._last = 0
         self._widened = self._settings_widened = False
-        """Whether a common window has grown. All streams send more once all received data is read.
-        """
+        """Whether a shared window has grown. All streams are flushed once the received data is
+        processed."""
         self._closed = False
         self._heard = self._pinged = 0.0
         """When the client has last sent something, and when it was last sent a PING."""
         self._received = 0
         self._out: list[bytes] = []
-        """Frames that are sent together at the end of this turn of the event loop. One system call
-        for each frame took a fifth of a call's time."""
+        """Frames that are written together at the end of this loop iteration. One system call per
+        frame would be a fifth of a call's cost."""
         self._out_bytes = 0
 
     # --- asyncio ------------------------------------------------------------------------------------------------------
@@ -386,7 +387,7 @@ class Http2(asyncio.Protocol):
         self._widened = True
 
     def _flush_all(self) -> None:
-        """Send more on all streams, as a common window has grown. Raises: ConnectionFaultError."""
+        """Flush all streams after a shared window has grown. Raises: ConnectionFaultError."""
         if self._settings_widened:
             for stream in self._streams.values():
                 stream.require_window()
@@ -394,7 +395,7 @@ class Http2(asyncio.Protocol):
         self._flush_in_turn()
 
     def _flush_in_turn(self) -> None:
-        """Send more on the blocked streams. Those that get a turn come last the next time."""
+        """Flush the blocked streams round-robin."""
         for number, stream in list(self._blocked.items()):
             if self.is_slow or self.window <= 0:
                 return
@@ -455,7 +456,8 @@ class Http2(asyncio.Protocol):
             self._transport.write(b"".join(out))
 
     def complete(self, stream: Stream, data: bytes) -> None:
-        """Send the last frames of a stream, and forget it. If no other is open, nothing else can be sent with them."""
+        """Send a stream's final frames and remove it. If no other stream is open, there is nothing
+        to batch them with."""
         if len(self._streams) == 1 and not self._out and self._transport is not None:
             self._transport.write(data)
         else:
@@ -478,8 +480,8 @@ class Http2(asyncio.Protocol):
     # --- the end ------------------------------------------------------------------------------------------------------
 
     def close(self, code: int = 0) -> None:
-        """Close the connection after telling which stream was the last. Clients repeat later ones
-        elsewhere."""
+        """Send GOAWAY with the last stream id and close the connection. Clients retry later streams
+        at another endpoint."""
         self._closed = True
         self.write(frame(_GOAWAY, 0, 0, self._last.to_bytes(4, "big") + code.to_bytes(4, "big")))
         self._write_out()
@@ -501,7 +503,7 @@ class Http2(asyncio.Protocol):
             self._look(time.monotonic())
 
     def _look(self, now: float) -> None:
-        """End the streams whose client is late, and send a PING to a client that was silent."""
+        """Abort streams that have timed out, and PING a silent client."""
         waiting = (stream for stream in self._streams.values() if stream.id not in self._queued_uploads)
         for stream in [stream for stream in waiting if stream.is_late(now, WRITE_S)]:
             self._reset(stream, GIVEN_UP)

@@ -20,12 +20,12 @@ from coordd_agent.etcd.protocol import ENUMS, MESSAGES, Field, fields_of
 Json: TypeAlias = Any
 
 MAX_ITEMS, MAX_MESSAGES = 4096, 32_768
-"""Most items in all lists of one request, and most messages in a body of several requests. A
-transaction may have 1,024 operations."""
+"""Maximum list items in one request, and maximum requests in one body. A transaction may have 1,024
+operations."""
 DEEPEST = 100
-"""How deeply messages may be nested. The package `protobuf` allows no more than 100."""
+"""Maximum nesting depth. The `protobuf` package allows no more than 100."""
 MADE_AT_ONCE = 256
-"""Simple messages, such as keys, that are converted before other work gets its turn."""
+"""Number of flat messages, such as keys, to convert before yielding to the event loop."""
 _BOUNDS = {"int64": (-(1 << 63), 1 << 63), "uint64": (0, 1 << 64), "uint32": (0, 1 << 32)}
 _SPACE = re.compile(r"\s*")
 _SURROGATE = re.compile("[\ud800-\udfff]")
@@ -34,7 +34,7 @@ _decoder = json.JSONDecoder()
 
 
 class JsonFormError(ValueError):
-    """A request that can't be read. The text names the field."""
+    """A malformed request. The message names the field."""
 
 
 def to_json(message: Message) -> dict[str, Json]:
@@ -43,7 +43,7 @@ def to_json(message: Message) -> dict[str, Json]:
 
 
 async def to_json_in_turns(message: Message) -> Json:
-    """Do the same as `to_json`, with pauses for other work. Thousands of keys take a second."""
+    """Like `to_json`, but yield to the event loop periodically. Thousands of keys take a second."""
     shown, found = _shown(message.DESCRIPTOR.name), dict[str, Json]()
     for field, value in message.ListFields():
         if field.message_type is None:
@@ -73,13 +73,13 @@ def read_all(kind: str, text: bytes) -> Iterator[Message]:
     try:
         body = text.decode()
     except UnicodeDecodeError as error:
-        raise JsonFormError(f"the request is no UTF-8: {error}") from error
+        raise JsonFormError(f"the request is not valid UTF-8: {error}") from error
     position = _after_space(body, 0)
     while position < len(body):
         try:
             value, position = _decoder.raw_decode(body, position)
         except (ValueError, RecursionError) as error:
-            raise JsonFormError(f"the request is no JSON: {error}") from error
+            raise JsonFormError(f"the request is not valid JSON: {error}") from error
         yield _Reading().message(kind, value, "the request")
         position = _after_space(body, position)
 
@@ -114,8 +114,8 @@ def _one(kind: str) -> Callable[[Any], Json]:
 @cache
 def _fields(message: str) -> dict[str, Field]:
     """Return the fields of a message, each under both of its names."""
-    found = fields_of(message)
-    return {_camel(field.name): field for field in found} | {field.name: field for field in found}
+    fields = fields_of(message)
+    return {_camel(field.name): field for field in fields} | {field.name: field for field in fields}
 
 
 def _camel(name: str) -> str:
@@ -131,14 +131,14 @@ class _Reading:
         self._depth = 0
 
     def message(self, kind: str, value: Json, place: str) -> Message:
-        """Convert a JSON object. `place` names it in errors. Raises: JsonFormError."""
+        """Convert a JSON object. `path` identifies it in errors. Raises: JsonFormError."""
         if value is None:
             return message_class(kind)()
         if not isinstance(value, dict):
             raise JsonFormError(f"{place} must be an object")
         self._depth += 1
         if self._depth > DEEPEST:
-            raise JsonFormError(f"{place} stands inside more than {DEEPEST} messages")
+            raise JsonFormError(f"{place} is nested more than {DEEPEST} messages deep")
         known, given = _fields(kind), dict[str, Any]()
         for name, content in value.items():
             field = known.get(name)

@@ -1,4 +1,4 @@
-"""Serves gRPC and JSON on one port. A connection's first bytes tell whether it is HTTP/2."""
+"""Serves gRPC and JSON on one port, detecting HTTP/2 by the connection preface."""
 
 import asyncio
 import time
@@ -16,7 +16,7 @@ from coordd_agent.httpserver.tls import lacks_certificate
 
 _HTTP2 = PREFACE[:4]
 FIRST_S = 10.0
-"""Time for the first bytes."""
+"""Timeout for a connection's first bytes."""
 
 
 class FirstBytes(asyncio.Protocol):
@@ -32,7 +32,7 @@ class FirstBytes(asyncio.Protocol):
         on_end: Callable[[asyncio.Protocol], None],
         memory: BodyMemory,
     ) -> None:
-        """Clients that lack the certificate that they need only get `probes`."""
+        """Clients without a required certificate can reach only `probes`."""
         self.address = ""
         self.deadline = time.monotonic() + FIRST_S
         self.crowded: Reply | None = None

@@ -1,4 +1,4 @@
-"""Puts etcd's API together, as a part of the agent."""
+"""Assembles the etcd API server inside the agent."""
 
 import socket
 from collections.abc import Callable
@@ -44,7 +44,7 @@ class Api:
         audit: Audit | None,
         address: Callable[[], str],
     ) -> None:
-        """`address` returns the one at which others reach this host."""
+        """`address` returns this host's advertised address."""
         self._authorizers = authorizers
         self._cluster = Backend(
             requests.queued(),

@@ -1,7 +1,7 @@
-"""One request and its reply on an HTTP/2 connection (`http2.py`), with flow control.
+"""One HTTP/2 stream (`http2.py`), with flow control.
 
-Each end tells the other how many bytes it may send: the window of the stream, and that of the
-connection. Data that does not fit waits in the `Stream`, and counts as memory that the client uses.
+Sending is limited by the stream's window and the connection's window. Data that does not fit is
+buffered in the `Stream` and charged to the client's memory quota.
 """
 
 import asyncio
@@ -13,20 +13,20 @@ from typing import Protocol
 from coordd.quotas import Held
 
 STREAM_WINDOW = 65_535
-"""Bytes that a client may send on a stream before it is allowed more."""
+"""The flow-control window of a stream for incoming data."""
 MAX_WINDOW = (1 << 31) - 1
 MUCH_UNSENT = 64 * 1024
 DATA, HEADERS, RESET, WINDOW = 0, 1, 3, 8
 END_STREAM, END_HEADERS = 0x1, 0x4
 INTERNAL, FLOW_CONTROL, GIVEN_UP = 2, 3, 8
 WHOLE_S = 60.0
-"""Time for the request of a call that is no stream."""
+"""Timeout for receiving a unary request."""
 HIGH_LOAD = 1 / 4
 """Fraction of the API's memory quota from which connections apply stronger backpressure."""
 
 
 class ConnectionFaultError(Exception):
-    """An error in the client's use of the protocol. The connection ends with this code."""
+    """An HTTP/2 connection error caused by the client. The connection is closed with this code."""
 
     def __init__(self, code: int) -> None:
         super().__init__(code)
@@ -42,7 +42,7 @@ class Receiver(Protocol):
         ...
 
     def gone(self) -> None:
-        """Stop: the reply was sent, or the client has gone."""
+        """Stop, because the reply was sent or the client has disconnected."""
         ...
 
 
@@ -53,9 +53,9 @@ class Connection(Protocol):
     user: str
     """The common name in the client's certificate, or ""."""
     window: int
-    """Bytes that the agent may still send on all streams together."""
+    """The connection's remaining send window."""
     stream_window: int
-    """Bytes that the agent may send on each new stream before the client allows more."""
+    """The initial send window of a stream."""
     max_frame: int
     is_slow: bool
     """Whether the client is too slow to read its replies."""
@@ -110,12 +110,12 @@ class Stream:
         self.due = math.inf
         """When the request must be complete, by the monotonic clock."""
         self._stuck = math.inf
-        """Since when the client has taken nothing of the data that waits."""
+        """When the client stopped reading the buffered data."""
         self._taken = 0
-        """Bytes that the client has sent since it was last allowed more."""
+        """Bytes received since the last WINDOW_UPDATE."""
         self._connection = connection
         self._widened = 0
-        """What the agent may still send, as the difference from `stream_window`."""
+        """The remaining send window, relative to `stream_window`."""
         self.held: Held | None = None
         """The part of the common memory that this request uses."""
         self._unsent = bytearray()
@@ -148,13 +148,14 @@ class Stream:
         await self._connection.acquire_range_slot(self)
 
     def take(self, size: int) -> None:
-        """Count data that has come. Raises: ConnectionFaultError if it was not allowed that much."""
+        """Charge received data to the window. Raises: ConnectionFaultError if it exceeds the
+        window."""
         self._taken += size
         if self._taken > STREAM_WINDOW:
             raise ConnectionFaultError(FLOW_CONTROL)
 
     def allow_all(self) -> None:
-        """Allow the client to send a full window again."""
+        """Replenish the client's window."""
         if self._taken < STREAM_WINDOW // 2 or self.ended:
             return
         if self.due == math.inf or self._connection.may_upload(self):
@@ -199,14 +200,15 @@ class Stream:
         self.flush()
 
     def break_off(self) -> None:
-        """End a reply that is not complete, so that the client does not take it for a whole one."""
+        """Reset the stream, so that the client does not mistake a partial reply for a complete
+        one."""
         self._unsent.clear()
         self.ended = True  # otherwise the client would be told twice
         self._connection.write(frame(RESET, 0, self.id, INTERNAL.to_bytes(4, "big")))
         self._connection.finish(self)
 
     async def sent(self) -> None:
-        """Wait until at most 64 KiB are left that could not be sent."""
+        """Wait until at most 64 KiB remain buffered."""
         while self._connection.is_slow or len(self._unsent) > MUCH_UNSENT:
             self._writable = self._writable or asyncio.Event()
             await self._writable.wait()
@@ -216,12 +218,12 @@ class Stream:
         self.require_window()
 
     def require_window(self) -> None:
-        """Raises: ConnectionFaultError if the client has allowed more than HTTP/2 can express."""
+        """Raises: ConnectionFaultError if the send window exceeds HTTP/2's maximum."""
         if self._connection.stream_window + self._widened > MAX_WINDOW:
             raise ConnectionFaultError(FLOW_CONTROL)
 
     def is_late(self, now: float, patience_s: float) -> bool:
-        """Return whether the request is not complete in time, or a waiting reply is not taken."""
+        """Return whether receiving the request or sending the reply has timed out."""
         return self._stuck + patience_s < now if self.ended or self._end else self.due < now
 
     def flush(self) -> None:
@@ -271,8 +273,8 @@ def frame(kind: int, flags: int, stream: int, content: bytes) -> bytes:
 
 
 def head(status: int) -> bytes:
-    """Return the beginning of a reply's headers. Its first byte tells the client to remember none
-    of our headers, as HTTP/2 demands if the client has little room for them."""
+    """Return the start of a reply's header block. Its first byte sets the HPACK dynamic table size
+    to 0, which HTTP/2 requires if the client has reduced its limit."""
     return b"\x20" + (b"\x88" if status == 200 else header(b":status", b"%d" % status))
 
 

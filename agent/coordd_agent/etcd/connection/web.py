@@ -37,7 +37,7 @@ class Exchange:
         self._begun = False
         """Whether the head of a streamed reply was sent."""
         self._is_gone = False
-        """Whether the client takes no reply any more."""
+        """Whether the client has stopped accepting a reply."""
         stream.due = time.monotonic() + WHOLE_S
 
     def received(self, data: bytes, ended: bool) -> None:
@@ -93,7 +93,7 @@ class Exchange:
                 await self._stream.sent()
 
     def gone(self) -> None:
-        """Cancel a read. A request that changes something goes on, so that it is not left half done."""
+        """Cancel a read. A write continues, so that it is not left half done."""
         self._is_gone = True
         if self._task is None or self._task.done():
             self._held.leave(self._held.count)

@@ -1,5 +1,4 @@
-"""The protobuf classes for the messages of `protocol.py`, made at import:
-`wire.RangeRequest(key=b"a")`."""
+"""Protobuf classes for the schema in `proto/`, built at import: `wire.RangeRequest(key=b"a")`."""
 
 from typing import Any, TypeAlias
 
@@ -59,5 +58,5 @@ globals().update(_MADE)
 
 
 def __getattr__(name: str) -> Message:
-    """Tell type checkers that this module has such classes."""
+    """Let type checkers accept the generated classes as attributes of this module."""
     raise AttributeError(name)

@@ -86,7 +86,7 @@ def test_what_would_take_long_to_be_read_is_refused() -> None:
     for document, reason in (
         ({"success": [{}] * (MAX_ITEMS + 1)}, "more than 4096 items"),
         ({"compare": [{}] * 3000, "failure": [{}] * 3000}, "more than 4096 items"),
-        (nested, "inside more than 100 messages"),
+        (nested, "nested more than 100 messages deep"),
     ):
         with pytest.raises(JsonFormError, match=reason):
             read("TxnRequest", document)
