@@ -1,1 +1,1 @@
-"""Tokens, and what each of them may do."""
+"""Tokens, authorization and per-token quotas."""

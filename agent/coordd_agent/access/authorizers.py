@@ -1,12 +1,12 @@
-"""Asks the cluster what callers' tokens may do, for what the agent does itself, and caches the
-answers.
+"""Resolves and caches the permissions of callers' tokens, for requests that the agent authorizes
+itself.
 
-While no server can be reached, the last known permissions of a token stay valid for a day. A token
-that the agent has never seen may do nothing then, unless access control was off when a server last
-answered. A slow server is treated the same: after a short wait the request continues with the cached
-permissions, and the lookup completes in the background.
+While no server is reachable, a token's cached permissions stay valid for a day. An unknown token is
+then denied, unless ACLs were disabled when a server last responded. A slow server is treated the
+same: after a short wait the request continues with the cached permissions, and the lookup completes
+in the background.
 
-Valid tokens have a cache of their own, so invented tokens can't evict them.
+Valid tokens have their own cache, so invalid tokens can't evict them.
 """
 
 import asyncio
@@ -29,7 +29,7 @@ from coordd_agent.limits import record_refusal
 
 KEPT_S = 5.0
 HELD_S = 24 * 3600.0
-"""How long a token stays valid while no server can be asked. It may have been deleted meanwhile."""
+"""How long a token stays valid while no server is reachable. It may have been deleted meanwhile."""
 REFRESH_WAIT_S = 0.05
 """How long requests wait for the refresh of permissions that are not known to have changed."""
 CHANGED_WAIT_S = 1.0
@@ -105,11 +105,12 @@ class Authorizers:
         self._changed_at = -math.inf
         self._asking = 0
         self._connects_until = time.monotonic() + _ASK_S
-        """An agent that has just started is not connected yet, so questions wait until then."""
+        """A newly started agent is not connected yet, so lookups wait for a connection until this
+        time."""
 
     async def of(self, token: str) -> Authorizer:
-        """Return the authorizer of a token. Raises: DeniedError if there is no such token;
-        RequestError if no server can be asked and nothing is known about it."""
+        """Return the authorizer of a token. Raises: DeniedError if the token does not exist;
+        RequestError if it is not cached and no server is reachable."""
         known = self._cached(token)
         if known is None or time.monotonic() - known.at > KEPT_S:
             authorizer = await self._refresh(token, known)
@@ -120,7 +121,7 @@ class Authorizers:
         return authorizer
 
     def is_management(self, token: str) -> bool:
-        """Return the same as `is_known_management`, but True if access control is off."""
+        """Like `is_known_management`, but return True if ACLs are disabled."""
         return self.enabled is False or self.is_known_management(token)
 
     def is_known_management(self, token: str) -> bool:
@@ -131,8 +132,8 @@ class Authorizers:
         return known is not None and known.authorizer is not None and known.authorizer.unrestricted
 
     async def proves_management(self, token: str) -> bool:
-        """Return whether this is a management token, and ask a server if necessary. At most
-        `MAX_ASKED` are checked at once, so that a flood of wrong tokens does not reach the
+        """Return whether this is a management token, querying a server if necessary. At most
+        `MAX_MANAGEMENT_CHECKS` run at once, so that a flood of invalid tokens does not reach the
         servers."""
         if not token or self.enabled is False or self._asking >= MAX_ASKED:
             return False
@@ -150,16 +151,16 @@ class Authorizers:
             self.accepted.add(token)
 
     def rules_of(self, token: str) -> TokenRules | None:
-        """Return what a server has last said of this token, or None."""
+        """Return the token's cached rules, or None."""
         known = self._cached(token)
         return known.rules if known is not None else None
 
     def restore(self, enabled: bool | None, rules: Mapping[str, TokenRules | None]) -> None:
-        """Use what was known before the agent was restarted, until a server answers."""
+        """Restore the state from before a restart, for use until a server responds."""
         self.enabled = enabled
-        for token, one in rules.items():
-            if one is not None:
-                self._store(token, _Known(-math.inf, authorizer_of(one), time.monotonic(), one))
+        for token, token_rules in rules.items():
+            if token_rules is not None:
+                self._store(token, _Known(-math.inf, authorizer_of(token_rules), time.monotonic(), token_rules))
 
     def known(self, token: str) -> Authorizer | None:
         known = self._cached(token)
@@ -168,8 +169,8 @@ class Authorizers:
         return known.authorizer
 
     def forget(self) -> None:
-        """Discard the cached permissions after a token, role or policy has changed. While no server
-        is reachable, the agent keeps using them."""
+        """Mark the cached permissions as stale after a token, role or policy has changed. They
+        remain the fallback while no server is reachable."""
         self._changes += 1
         self._changed_at = time.monotonic()
         self._lookups.clear()

@@ -1,8 +1,9 @@
-"""Gets a token for a new agent, with a join token. That works once or for a limited time, and
-allows nothing else.
+"""Exchanges a join token for a new agent's own token. A join token is single-use or time-limited,
+and permits nothing else.
 
-The agent chooses its secret and saves it before it asks. So if an answer gets lost, or the cluster
-is restored to an earlier state, it asks again with the same secret and still gets only one token.
+The agent generates its secret and saves it before sending the request, which makes enrolment
+idempotent: after a lost response or a restore of the cluster, it retries with the same secret and
+still gets only one token.
 """
 
 import asyncio
@@ -38,8 +39,8 @@ def kept_token(directory: Path) -> str:
 
 
 def renewal(join_file: Path) -> str:
-    """Return what an operator can do for an agent without a valid token."""
-    return f"write a new join token to {join_file} (`coordctl acl join-token`): the agent tries it by itself"
+    """Return instructions for the operator of an agent without a valid token."""
+    return f"write a new join token to {join_file} (`coordctl acl join-token`): the agent picks it up automatically"
 
 
 class Enrolment:
@@ -58,7 +59,7 @@ class Enrolment:
         self.problem = ""
         self._proofs = proofs
         self._exposure = ""
-        """Why others may read the join token, as it was last logged."""
+        """The last logged warning about the join token file's permissions."""
         self._node, self._datacenter, self._directory = node, datacenter, directory
         self._join_file = join_file
         self._cluster = cluster
@@ -67,7 +68,7 @@ class Enrolment:
         """Set when the first attempt has ended. Requests before that would be denied."""
 
     async def run(self) -> None:
-        backoff, told = Backoff(_RETRY_S, _MAX_RETRY_S), ""
+        backoff, last_error = Backoff(_RETRY_S, _MAX_RETRY_S), ""
         while True:
             try:
                 secret = await asyncio.to_thread(self._secret)
@@ -79,29 +80,29 @@ class Enrolment:
                 self.tried.set()
                 return
             except CoorddError as error:
-                if str(error) != told:
-                    told = str(error)
+                if str(error) != last_error:
+                    last_error = str(error)
                     if isinstance(error, ConflictError | DeniedError | ConfigError):
-                        self.problem = f"no token yet: {told}"
-                    how = f"; {renewal(self._join_file)}" if isinstance(error, DeniedError | ConfigError) else ""
-                    log.warning("no token yet: %s%s", told, how)
+                        self.problem = f"no token yet: {last_error}"
+                    hint = f"; {renewal(self._join_file)}" if isinstance(error, DeniedError | ConfigError) else ""
+                    log.warning("no token yet: %s%s", last_error, hint)
             self.tried.set()
             await asyncio.sleep(backoff.next_with_jitter())
 
     def _secret(self) -> str:
         if known := kept_token(self._directory):
             return known
-        drawn = secrets.token_urlsafe(24)
-        write_durably(self._directory / TOKEN_FILE, drawn.encode() + b"\n")
-        return drawn
+        secret = secrets.token_urlsafe(24)
+        write_durably(self._directory / TOKEN_FILE, secret.encode() + b"\n")
+        return secret
 
     def _join_token(self) -> str:
         """Raises: ConfigError."""
         secret = read_secret(self._join_file, f"join_token_file {self._join_file}")
-        if (fault := exposure(self._join_file)) != self._exposure:
-            self._exposure = fault
-            if fault:
-                log.warning("%s", fault)
+        if (problem := exposure(self._join_file)) != self._exposure:
+            self._exposure = problem
+            if problem:
+                log.warning("%s", problem)
         return secret
 
     async def _is_valid(self, secret: str) -> bool:

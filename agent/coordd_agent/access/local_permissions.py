@@ -1,6 +1,6 @@
-"""Decides who may see and change the services and checks of this host, over the local socket, HTTP
-and DNS. What belongs to a service needs permission for that service, everything else for the
-node."""
+"""Authorizes access to this host's services and checks over the local socket, HTTP and DNS.
+Anything that belongs to a service requires permission for that service; everything else requires
+permission for the node."""
 
 from collections.abc import Callable, Collection, Iterable
 from typing import TypeAlias
@@ -33,8 +33,8 @@ Judge: TypeAlias = Callable[[Registrations], None]
 
 
 def judged(judge: Judge, change: Change) -> Change:
-    """Return the change with a permission check in front. The check sees the registrations that the
-    change will be applied to, because other changes may come first."""
+    """Wrap a change in a permission check. The check runs when the change is applied, because other
+    changes may come first."""
 
     def apply(known: Registrations) -> Registrations:
         judge(known)
@@ -47,7 +47,7 @@ def require(authorizer: Authorizer, known: Registrations, node: str, body: Local
     """Raises: DeniedError if the caller may not send this request; NotFoundError."""
     match body:
         case RegisterService(service=service, checks=checks):
-            require_registration(authorizer, known, node, service, {one.id for one in checks})
+            require_registration(authorizer, known, node, service, {check.id for check in checks})
         case SetMaintenance(service_id=""):
             require_change(authorizer, known, node)
         case DeregisterService(service_id=service_id) | SetMaintenance(service_id=service_id):
@@ -69,8 +69,8 @@ def owner_of(service_id: str, known: Registrations, node: str) -> tuple[str, str
 def require_change(
     authorizer: Authorizer, known: Registrations, node: str, service_id: str = "", absent: NotFoundError | None = None
 ) -> None:
-    """Raises: DeniedError if the caller may not change what belongs to this service, or to the
-    node; `absent` if there is no such service, or the caller may not see it."""
+    """Require write permission for this service, or for the node. Raises: DeniedError; `absent` if
+    the service does not exist or the caller may not see it."""
     owner = owner_of(service_id, known, node)
     if absent is not None and (
         (service_id and service_id not in known.services) or not authorizer.allows(*owner, "read")
@@ -82,7 +82,7 @@ def require_change(
 def require_check(
     authorizer: Authorizer, known: Registrations, node: str, check_id: str, absent: NotFoundError
 ) -> None:
-    """Do the same as `require_change` for the owner of a check."""
+    """Like `require_change`, for the owner of a check."""
     if (check := known.checks.get(check_id)) is None:
         raise absent
     require_change(authorizer, known, node, check.service_id, absent)
@@ -109,19 +109,26 @@ def require_check_ids(authorizer: Authorizer, known: Registrations, node: str, c
         else:
             is_new = True
     if is_new:
-        _require_room(authorizer, known, node, [one.service_id for one in known.checks.values()], MAX_CHECKS, "checks")
+        _require_room(
+            authorizer,
+            known,
+            node,
+            [registered.service_id for registered in known.checks.values()],
+            MAX_CHECKS,
+            "checks",
+        )
 
 
 def _require_room(
     authorizer: Authorizer, known: Registrations, node: str, owners: Collection[str], maximum: int, what: str
 ) -> None:
-    """Raises: BusyError if the remaining places on this host are for others. Everything that a
-    token may change counts as its own. `owners` has the service of each registered thing."""
+    """Raise BusyError if the remaining quota on this host is reserved for others. Everything that a
+    token may change counts against its share. `owners` has the service id of each registration."""
     if len(owners) < OF_TOKEN.part * maximum or authorizer.unrestricted:
         return
     if len(owners) >= maximum - maximum // RESERVED:
-        raise BusyError(f"too many {what} at this agent: the places that are left are for management")
-    if sum(authorizer.allows(*owner_of(one, known, node), "write") for one in owners) >= OF_TOKEN.part * maximum:
+        raise BusyError(f"too many {what} at this agent: the remaining quota is reserved for management tokens")
+    if sum(authorizer.allows(*owner_of(owner, known, node), "write") for owner in owners) >= OF_TOKEN.part * maximum:
         raise OverShareError(f"too many {what} {OF_TOKEN.whose} at this agent; deregister some")
 
 
@@ -129,12 +136,12 @@ def _require_room(
 
 
 def visible(authorizer: Authorizer, reply: ReplyBody) -> ReplyBody:
-    """Return the reply without what the caller may not read."""
+    """Filter the reply by the caller's read permissions."""
     if authorizer.unrestricted or not isinstance(reply, ReadResult):
         return reply
     match reply.value:
         case Catalog(entries=entries):
-            value: Catalog | Checks | Registered = Catalog(tuple(_of_entry(authorizer, one) for one in entries))
+            value: Catalog | Checks | Registered = Catalog(tuple(_of_entry(authorizer, row) for row in entries))
         case Checks(checks=checks):
             value = Checks(_of_checks(authorizer, checks))
         case Registered(services=services):
@@ -162,9 +169,9 @@ def may_see_server(authorizer: Authorizer, name: str) -> bool:
 
 
 def _of_entry(authorizer: Authorizer, entry: CatalogEntry) -> CatalogEntry:
-    services = tuple(one for one in entry.services if may_see_service(authorizer, one.service.name))
+    services = tuple(row for row in entry.services if may_see_service(authorizer, row.service.name))
     return CatalogEntry(entry.node, services, _of_checks(authorizer, entry.checks))
 
 
 def _of_checks(authorizer: Authorizer, checks: tuple[CheckInfo, ...]) -> tuple[CheckInfo, ...]:
-    return tuple(one for one in checks if may_see_check(authorizer, one))
+    return tuple(check for check in checks if may_see_check(authorizer, check))

@@ -29,21 +29,21 @@ def read_token(path: Path | None) -> str:
     if path is None:
         return ""
     token = read_secret(path, f"token_file {path}")
-    if fault := exposure(path):
-        log.warning("%s", fault)
+    if problem := exposure(path):
+        log.warning("%s", problem)
     return token
 
 
 class OwnToken:
-    """The agent's own token, and whether the cluster takes it."""
+    """The agent's own token, and whether the cluster accepts it."""
 
     def __init__(self, cluster: ClusterClient, on_answer: Callable[[], None]) -> None:
-        """`on_answer` is called when the answer to `ask_again` has arrived."""
+        """`on_answer` is called when a check requested by `ask_again` completes."""
         self.state = "unknown"
         """ "valid", "anonymous", "denied" or "unknown"."""
         self.acl_enabled: bool | None = None
         self.default_policy = "allow"
-        """What applies if no rule of a token matches."""
+        """The policy that applies if no rule of a token matches."""
         self.refused = asyncio.Event()
         """Set while the cluster says that the token is not valid."""
         self._cluster = cluster
@@ -51,21 +51,22 @@ class OwnToken:
         self._ask = asyncio.Event()
         self._asked = False
         self._anonymous_by_choice = False
-        """Whether access control was already on when this agent started without a token. Then it
-        was never meant to see what is hidden from it."""
+        """Whether ACLs were already enabled when this agent started without a token. If so, results
+        are filtered intentionally."""
 
     def trusted(self) -> bool:
-        """Return whether things that the token may not see are hidden on purpose, and not because
-        the token is missing or no longer valid."""
+        """Return whether ACL filtering is intentional, rather than caused by a missing or invalid
+        token."""
         return self.state == "valid" or (self.state == "anonymous" and self._anonymous_by_choice)
 
     def ask_again(self) -> None:
-        """Ask the cluster soon, because there is another token or it was refused. `on_answer` is called then."""
+        """Revalidate the token soon, because it was replaced or refused, and then call
+        `on_answer`."""
         self._asked = True
         self._ask.set()
 
     def look_soon(self) -> None:
-        """Ask the cluster soon, because tokens, roles or policies have changed."""
+        """Revalidate the token soon, because tokens, roles or policies have changed."""
         self._ask.set()
 
     async def run(self) -> None:
@@ -88,7 +89,7 @@ class OwnToken:
             self._on_answer()
 
     async def _look(self) -> bool:
-        """Ask the cluster once. Returns whether it has answered."""
+        """Resolve the token once, and return whether the cluster responded."""
         try:
             rules = (await self._cluster.read(ResolveToken())).value
         except (DeniedError, NotFoundError) as error:
@@ -145,7 +146,7 @@ class Tokens:
             self._set["agent"] = kept_token(self._settings.data_dir)
 
     def renewal(self) -> str:
-        """Return what an operator can do if the agent's own token is no longer valid."""
+        """Return instructions for the operator in case the agent's token is no longer valid."""
         if self._settings.token_file is not None:
             return f"write another one to {self._settings.token_file}, and send SIGHUP"
         join = self._settings.join_token_file
@@ -175,7 +176,7 @@ class Tokens:
 
 
 def _tokens_in(directory: Path | None) -> dict[str, str]:
-    """Return the token in each file of a folder, by the file's name. Raises: ConfigError."""
+    """Return the token in each file of a directory, by file name. Raises: ConfigError."""
     if directory is None:
         return {}
     try:

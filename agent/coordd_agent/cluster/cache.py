@@ -1,13 +1,12 @@
-"""A cache of the query results that DNS on this host uses. The servers keep it up to date, and it still
-answers when no server can be reached.
+"""A cache of the query results that DNS uses. Subscriptions keep it current, and it still answers
+while no server is reachable.
 
     await cache.wait_for([query])    # subscribe, and wait for the first result
     cache.peek(query)                # the last result, or None
 
-A result is removed if nobody has used it for `idle_s`, but not while the agent is disconnected,
-because it could not be fetched again. It is also removed if the cache is full. Results for names
-that don't exist have a limit of their own and are removed first: anybody who can ask DNS can make
-up such names.
+An entry is evicted when the cache is full, or after `idle_s` without use. Idle entries are kept
+while the agent is disconnected, because they could not be fetched again. Negative entries have
+their own limit and are evicted first, because any DNS client can make up names.
 """
 
 import asyncio
@@ -70,9 +69,9 @@ class Cache:
         own: Callable[[AnyQuery], QueryResult | None] = lambda query: None,
         subscribe: Callable[[AnyQuery, str | None], AsyncGenerator[View]] | None = None,
     ) -> None:
-        """`subscribe` follows a query with a token; None asks the servers themselves. `on_change` is
-        called when a result changes or is removed. `trusted` returns whether rows that the token may
-        not see are hidden on purpose. `own` answers a query from what is registered on this host."""
+        """`subscribe` follows a query with a token; None subscribes directly at the servers.
+        `on_change` is called when a result changes or is evicted. `trusted` returns whether ACL
+        filtering is intentional. `own` answers a query from this host's registrations."""
         self.token: str | None = None
         """Token for the queries; None stands for the agent's own. Call `renew` after a change."""
         self.denied = False
@@ -112,7 +111,7 @@ class Cache:
         return not limit or (time.monotonic() - self._contact_at - self._next_contact_s) * 1000 <= limit
 
     def crowded(self) -> bool:
-        """Return whether another result for a name that does not exist is not worth its place."""
+        """Return whether the negative cache is full."""
         return len(self._absent) >= self._settings.max_absent
 
     async def wait_for(self, queries: Iterable[AnyQuery]) -> None:
@@ -125,11 +124,11 @@ class Cache:
         return time.monotonic() - self._contact_at
 
     def recent(self) -> list[tuple[AnyQuery, QueryResult]]:
-        """Return the results, the most recently used first, without those of names that don't exist."""
-        return [(one.query, one.value) for one in reversed(self._present.values()) if one.value is not None]
+        """Return the non-empty results, most recently used first."""
+        return [(entry.query, entry.value) for entry in reversed(self._present.values()) if entry.value is not None]
 
     def restore(self, results: Mapping[AnyQuery, QueryResult], age_s: float) -> None:
-        """Use results that were kept while the agent was away, until the servers send new ones."""
+        """Load results saved before a restart, for use until the servers send new ones."""
         self._contact_at = time.monotonic() - age_s
         for query, value in reversed(list(results.items())):
             if query not in self._present and not is_empty(value):
@@ -150,14 +149,14 @@ class Cache:
     # --- upkeep -------------------------------------------------------------------------------------------------------
 
     def contact(self, at: float, next_in_s: float = 0.0) -> None:
-        """Note that a server answered at this monotonic time: all results were up to date then.
-        They don't count as older until a server is asked again, in `next_in_s`."""
+        """Record that a server responded at this monotonic time, when all results were current.
+        They don't age until the next request to a server, in `next_in_s`."""
         self._contact_at = max(self._contact_at, at)
         self._next_contact_s = next_in_s or self._next_contact_s
 
     def sweep(self, also_used: Collection[AnyQuery]) -> None:
-        """Remove results that nobody has used for long. `also_used` were answered from elsewhere,
-        such as the packed answers of DNS."""
+        """Evict idle results. `also_used` lists queries that were answered without this cache, such
+        as from the DNS packet cache."""
         for query in also_used:
             entry = self._present.get(query) or self._absent.get(query)
             if entry is not None:
@@ -169,7 +168,7 @@ class Cache:
             self._end(entry)
 
     def renew(self) -> None:
-        """Subscribe to everything anew, with the present token. The results stay meanwhile."""
+        """Resubscribe to every query with the current token, keeping the results meanwhile."""
         for entry in self._entries():
             if entry.task is not None:
                 entry.task.cancel()
@@ -218,16 +217,16 @@ class Cache:
                         self._end(entry)
                         return
                 entry.settled.set()
-            is_list_of_places = isinstance(entry.value, Coordinates)
-            await asyncio.sleep(PLACES_S if is_list_of_places else backoff.next_with_jitter())
+            is_coordinates = isinstance(entry.value, Coordinates)
+            await asyncio.sleep(PLACES_S if is_coordinates else backoff.next_with_jitter())
 
     def _take(self, entry: _Entry, view: View) -> None:
         if self._held:
             return
         if view.filtered and is_empty(view.value) and not entry.absent and not self._trusted():
-            # ACLs were switched on, or the token was deleted. The last result stays until there is
-            # a valid token again. But a token that still sees some rows has rights, and gets what
-            # they allow.
+            # ACLs were enabled, or the token was deleted: keep the last result until there is a
+            # valid token again. A token that still sees some rows has permissions, so its filtered
+            # result is used.
             self._note_denied("rows are hidden")
             return
         changed = entry.value != view.value

@@ -54,24 +54,24 @@ class ClusterClient(Protocol):
 
 
 def first_servers(settings: AgentSettings) -> dict[str, str]:
-    """Return the addresses to contact first, each with the public key that the server must have. At
-    those of `join` the agent learns which servers exist. Raises: ConfigError."""
-    if settings.secret_file and (fault := exposure(settings.secret_file)):
-        log.warning("%s", fault)
+    """Return the seed addresses, each with its server's expected public key. The agent discovers
+    the servers through the `join` addresses. Raises: ConfigError."""
+    if settings.secret_file and (problem := exposure(settings.secret_file)):
+        log.warning("%s", problem)
     key = read_cluster_secret(settings.secret_file).pair.public if settings.secret_file else settings.cluster_key
-    meeting = {split_seed(seed)[1]: key for seed in settings.join}
-    return meeting | {one.address: one.public_key for one in settings.servers}
+    seeds = {split_seed(seed)[1]: key for seed in settings.join}
+    return seeds | {server.address: server.public_key for server in settings.servers}
 
 
 async def understood(send: Callable[[C], Awaitable[R]], command: C) -> R:
-    """Send a command. If older servers can't read it, send it again without its newest fields, as long
-    as those may be left out. Raises: as `send`."""
+    """Send a command. If older servers can't decode it, retry without its newest optional fields.
+    Raises: as `send`."""
     while True:
         try:
             return await send(command)
         except InvalidError as error:
             older = (without_dispensable(command, level) for level in range(levels.SUPPORTED - 1, 0, -1))
-            plainer = next((one for one in older if one != command), None)
-            if plainer is None or "unreadable command" not in error.text:
+            downgraded = next((candidate for candidate in older if candidate != command), None)
+            if downgraded is None or "unreadable command" not in error.text:
                 raise
-            command = plainer
+            command = downgraded

@@ -1,12 +1,12 @@
-"""Keeps on disk what the agent last knew of the cluster, for a restart while no server can be
-reached, as after a power cut.
+"""Persists the agent's last known cluster state, for a restart while no server is reachable, such
+as after a power failure.
 
-The file has the views that DNS has answered from, whether access control is on, what the agent's
-own tokens may do, whether the cluster has taken the agent in, and the id of the cluster: a server of
-another one must not lead the agent away.
-It has no secrets: only hashes of tokens, and no outputs of checks. Only the agent's user can read it.
+The file holds the views that DNS has used, whether ACLs are enabled, the permissions of the agent's
+own tokens, whether the catalog has accepted the node, and the cluster id, which stops the agent
+from following another cluster's server.
 
-Views are used only if DNS still has the token that they were made for.
+It holds no secrets: tokens are hashed and check output is omitted. Only the agent's user can read
+it. Views are restored only if the DNS token is unchanged.
 """
 
 import asyncio
@@ -45,7 +45,7 @@ log = logging.getLogger(__name__)
 FILE = "last-known.json"
 MAX_BYTES = 4 * 1024 * 1024
 PAUSE_S = 120.0
-"""Pause between two writes. Views change often, and those of an earlier moment do as well."""
+"""Minimum interval between writes. Views change often, and slightly stale ones are good enough."""
 
 
 class _View(msgspec.Struct, frozen=True):
@@ -74,7 +74,7 @@ class Member(Protocol):
 
 
 class Claimant(Protocol):
-    """Claims the agent's node: the syncer."""
+    """The anti-entropy syncer, which claims the agent's node."""
 
     was_held: bool
     was_held_before: bool
@@ -103,22 +103,22 @@ class LastKnown:
         self._changed.set()
 
     def restore(self) -> None:
-        """Load the file. If it can't be read, the agent goes on without it."""
+        """Load the file. If it is unreadable, the agent continues without it."""
         try:
             content = read_small(self._path)
-            found = msgspec.json.decode(content, type=_File) if content else None
+            saved = msgspec.json.decode(content, type=_File) if content else None
         except (StorageError, msgspec.MsgspecError, UnicodeDecodeError) as error:
             log.warning("what was last known of the cluster is not used: %s", error)
             return
-        if found is None:
+        if saved is None:
             return
-        self._client.cluster_id = found.cluster
-        self._claimant.was_held_before = found.held
+        self._client.cluster_id = saved.cluster
+        self._claimant.was_held_before = saved.held
         of_dns, own = self._tokens()
-        self._authorizers.restore(found.enabled, {one: found.rules.get(_name(one)) for one in own})
-        if found.enabled is False or found.token == _name(of_dns):
-            age = max(0.0, time.time() - found.at)
-            self._cache.restore({one.query: one.value for one in found.views}, age)
+        self._authorizers.restore(saved.enabled, {entry: saved.rules.get(_name(entry)) for entry in own})
+        if saved.enabled is False or saved.token == _name(of_dns):
+            age = max(0.0, time.time() - saved.at)
+            self._cache.restore({entry.query: entry.value for entry in saved.views}, age)
 
     async def run(self) -> None:
         """Write the file after changes, until cancelled, and then once more."""
@@ -130,7 +130,7 @@ class LastKnown:
                 await asyncio.sleep(PAUSE_S)
         finally:
             if self._changed.is_set():
-                self._save(*self._now())  # not in a thread: nobody would wait for its end any more
+                self._save(*self._now())  # not in a thread: nothing would await it
 
     def _now(self) -> tuple[_File, list[tuple[AnyQuery, QueryResult]]]:
         of_dns, own = self._tokens()
@@ -158,21 +158,21 @@ def _limited(views: Iterable[tuple[AnyQuery, QueryResult]]) -> Iterator[bytes]:
     for query, value in views:
         if not isinstance(query, ServiceHealth | NodeCatalog | ListServices | ListNodes):
             continue
-        if isinstance(query, ServiceHealth) and query.prepared:  # it may have the rights of another token
+        if isinstance(query, ServiceHealth) and query.prepared:  # it may have the permissions of another token
             continue
         if not isinstance(value, Health | Catalog | ServiceNames | Nodes):
             continue
-        one = msgspec.json.encode(_View(query, _for_dns(value)))
-        size += len(one)
+        encoded = msgspec.json.encode(_View(query, _for_dns(value)))
+        size += len(encoded)
         if size > MAX_BYTES:
             return
-        yield one
+        yield encoded
 
 
 def _for_dns(value: Health | Catalog | ServiceNames | Nodes) -> Health | Catalog | ServiceNames | Nodes:
     """Leave out what DNS does not need, such as outputs of checks."""
     if isinstance(value, Catalog):
-        return Catalog(tuple(CatalogEntry(one.node, (), ()) for one in value.entries))
+        return Catalog(tuple(CatalogEntry(entry.node, (), ()) for entry in value.entries))
     if isinstance(value, Health):
         return Health(tuple(HealthEntry(one.node, one.service, tuple(map(_bare, one.checks))) for one in value.entries))
     return value

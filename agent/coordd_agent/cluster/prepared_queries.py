@@ -15,8 +15,8 @@ from coordd_agent.settings import MAX_TTL_S
 
 
 def instances_query(found: PreparedQueryInfo, *, is_known: bool = True) -> ServiceHealth:
-    """Return the request for the instances. `is_known` says whether the agent's own cluster has the
-    prepared query, and can lend the rights of its token."""
+    """Return the query for the instances. `is_known` is whether the local cluster has the prepared
+    query, and so can apply the permissions of its token."""
     lends = is_known and found.query.token
     return ServiceHealth(found.query.service, found.query.mesh, prepared=found.id if lends else "")
 
@@ -29,6 +29,7 @@ def ttl_seconds(query: PreparedQuery) -> int | None:
 
 
 def failover_order(query: PreparedQuery, joined: Sequence[str]) -> list[str]:
-    """Return the joined datacenters to look in: as many of the nearest as the query wants, then those that it names."""
+    """Return the failover datacenters: the `nearest_datacenters` nearest ones, then those that the
+    query names."""
     named = [name for name in query.datacenters if name in joined]
     return list(dict.fromkeys([*joined[: max(0, query.nearest_datacenters)], *named]))

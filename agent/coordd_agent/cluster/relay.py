@@ -1,8 +1,8 @@
-"""Passes the subscriptions of local programs on to the cluster, with the program's own token.
+"""Relays the subscriptions of local clients to the cluster, with each client's own token.
 
-A program sees one unbroken series of results, with an order and credits of its own, even when the
-agent's client moves the subscription from server to server. A subscription ends with the connection
-of its program.
+A client sees one continuous stream of results with its own ordering and flow-control credits, even
+if the agent moves the subscription to another server. A subscription ends when its client
+disconnects.
 """
 
 import asyncio
@@ -24,7 +24,7 @@ _OF_PROGRAM = Share(1 / 2, "of this program", binds_trusted=True)
 _MAX_CREDIT = 64
 
 Send: TypeAlias = Callable[[ReplyBody], bool]
-"""Sends a reply to the program. Returns False if there was no room for it."""
+"""Sends a reply to the client. Returns False if the send buffer is full."""
 Key: TypeAlias = tuple[bytes, int]
 """The connection, and the number of the subscription on it."""
 
@@ -36,7 +36,7 @@ def error_reply(error: CoorddError) -> Error:
 
 
 def without_way_back(budget_s: float) -> float:
-    """Return how long a program's request may take, so that it still hears why there is no answer."""
+    """Shorten a client's timeout, so that an error still reaches the client before its deadline."""
     return time_to_work(budget_s, maximum=0.25)
 
 
@@ -47,7 +47,7 @@ class _Relayed:
         self._credit = min(body.credit, _MAX_CREDIT)
         self._sent = 0
         self._held: View | Error | None = None
-        """The newest result or the final error, if it waits for credit or room."""
+        """The latest result or the final error, while it waits for credit or buffer space."""
         self.told = asyncio.Event()
         """Set when the program has received the final error."""
         self.task: asyncio.Task[None] | None = None
@@ -65,7 +65,8 @@ class _Relayed:
         self.flush()
 
     def flush(self) -> None:
-        """Send what is held. Without room, it waits for the program's next credit or keepalive."""
+        """Send the pending reply. If the buffer is full, it waits for the client's next credit or
+        keepalive."""
         match self._held:
             case View() as view if self._credit > 0:
                 if self._send(View(self._number, view.index, self._sent, view.value, view.filtered)):
@@ -90,8 +91,8 @@ class Relay:
         return {connection for connection, _ in self._subscriptions}
 
     async def keepalive(self, connection: bytes, budget_s: float) -> Ok:
-        """Ask a server whether the program's subscriptions are up to date. After an Ok the program
-        trusts what it is shown, even if it has seen a newer state before. Raises: RequestError."""
+        """Confirm with a server that the client's subscriptions are current. After an Ok the client
+        trusts its results, even if it has seen a newer state. Raises: RequestError."""
         own = [relayed for key, relayed in self._subscriptions.items() if key[0] == connection]
         if not own:
             raise NotFoundError("no subscription of this program lives here: subscribe again")

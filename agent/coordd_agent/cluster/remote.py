@@ -1,9 +1,8 @@
-"""Another datacenter, as the parts of the agent see it.
+"""A client for a remote datacenter.
 
-`Remote` has the methods of `ClusterClient`, and sends each request to this agent's own servers, which
-pass it on (`messages/datacenter.py`). So the shared reads, subscriptions and caches of the agent
-work for other datacenters as they do for its own. The other datacenter judges the caller's token,
-which must be one of its own.
+`Remote` implements `ClusterClient` by sending each request to the local servers, which forward it
+(`messages/datacenter.py`). So shared reads, subscriptions and caches also work for remote
+datacenters. The remote datacenter authorizes the caller's token, which it must have issued.
 """
 
 import asyncio
@@ -42,28 +41,28 @@ class JoinedServers(msgspec.Struct, frozen=True):
 
 
 class NoPath(msgspec.Struct, frozen=True):
-    """Stands for the result of a query to a datacenter that can't be reached."""
+    """The placeholder result of a query to an unreachable datacenter."""
 
 
 NO_PATH = NoPath()
 AnyQuery: TypeAlias = Query | RemoteQuery | JoinedNames | JoinedServers
 
 NAMES_S = 15.0
-"""How often the names and servers of joined datacenters are asked for, while somebody uses them."""
+"""Refresh interval for the names and servers of joined datacenters, while they are in use."""
 _NAMES_LIMIT_S = 1.0
 """Servers of an earlier version do not answer such a request."""
 _SERVERS_LIMIT_S = 5.0
 RETRY_S = 1.0
 WAIT_S = 30.0
-"""How long a subscription's read waits for a change. Each answer shows that the line works."""
+"""Timeout of a subscription's blocking query. Each response shows that the WAN link is up."""
 
 
 class Remote:
-    """A `ClusterClient` at the other end of the line.
+    """A `ClusterClient` for the datacenter across a WAN link.
 
-    DNS and failover have no token of the other side. With `by_own_token` they show one of this
-    side: the servers here judge whether it, or a prepared query, may read the service, and then ask
-    with their own token. Anything else is asked as by somebody without a token.
+    DNS and failover have no remote token. With `by_own_token` they present a local one: the local
+    servers check that it, or a prepared query, may read the service, and then forward the request
+    with their own token. All other requests are then anonymous.
     """
 
     def __init__(self, cluster: ClusterClient, datacenter: str, *, by_own_token: bool = False) -> None:
@@ -114,10 +113,10 @@ class Remote:
         while True:
             body = Read(query, index=index, wait_ms=int(WAIT_S * 1000) if index else 0)
             reply = await self.ask(request_types.relay(body, self.token if token is None else token, WAIT_S))
-            found = request_types.expect(reply, ReadResult)
-            yield View(0, found.index, index, found.value, found.filtered, found.index)
-            index = found.index
-            del reply, found  # the value may be large, and the next result far away
+            result = request_types.expect(reply, ReadResult)
+            yield View(0, result.index, index, result.value, result.filtered, result.index)
+            index = result.index
+            del reply, result  # the value may be large, and the next result far away
 
 
 def follow(cluster: ClusterClient, query: AnyQuery, token: str | None) -> AsyncGenerator[View]:
@@ -131,8 +130,8 @@ def follow(cluster: ClusterClient, query: AnyQuery, token: str | None) -> AsyncG
 
 
 async def _lasting(there: Remote, query: Query, token: str | None) -> AsyncGenerator[View]:
-    """Subscribe there, and keep trying while the line is down. What was known before stays valid.
-    If nothing was, the result is `NO_PATH`."""
+    """Subscribe to a remote datacenter, retrying while the WAN link is down. The last result stays
+    valid; if there is none, yield `NO_PATH`."""
     is_known = False
     while True:
         try:
@@ -153,7 +152,7 @@ async def joined(cluster: ClusterClient) -> tuple[str, ...]:
         reply = await cluster.ask(request_types.request(DatacentersRequest(), _NAMES_LIMIT_S))
     except TimedOutError:
         return ()
-    return tuple(one.name for one in request_types.expect(reply, Datacenters).joined)
+    return tuple(datacenter.name for datacenter in request_types.expect(reply, Datacenters).joined)
 
 
 async def _names(cluster: ClusterClient) -> AsyncGenerator[View]:

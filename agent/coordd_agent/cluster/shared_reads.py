@@ -1,10 +1,8 @@
-"""Shares reads of the cluster between callers that ask the same with the same token at the same
-time.
+"""Coalesces concurrent identical reads with the same token.
 
-A read that is sent after a request has arrived is a correct answer to that request, whatever its
-consistency: it shows everything that was acknowledged before. So while a read is under way, all
-further callers wait for the same next one. If 100 programs ask for the same service at once, the
-servers get only a few reads.
+A read that is sent after a request arrived is a correct response to it at any consistency level,
+because it reflects every earlier acknowledged write. So while a read is in flight, later callers
+share the next one. If 100 clients query the same service at once, the servers get only a few reads.
 """
 
 import asyncio
@@ -23,14 +21,14 @@ from coordd_agent.future import Future
 from coordd_agent.internal_errors import answerable
 
 PATIENCE_S = 0.001
-"""How long a read waits for the one before it to end, before it is sent too. On a busy machine most
-of that time is spent waiting for a processor."""
+"""How long a read waits for the previous one before it is sent anyway. On a busy machine, most of
+that time is spent waiting for a CPU."""
 LONGER_S = 0.02
-"""The same once two reads are under way. One that takes longer may be waiting for a leader, and the
-next does not wait for it."""
+"""The wait once two reads are in flight. A slower read may be waiting for a leader, and must not
+delay the next."""
 MAX_WOKEN = 256
-"""How many reads are sent at once for callers that a change has woken, which can be thousands.
-Servers answer the requests of a connection in order, so all others would have to wait behind them."""
+"""Maximum concurrent reads for callers woken by a change, which can be thousands. Servers answer a
+connection's requests in order, so these reads would block all others."""
 
 _MIN_S = 0.001
 
@@ -86,7 +84,7 @@ class SharedReads:
         return read.answer
 
     def _send_soon(self, read: _SharedRead) -> None:
-        """Send a read when the one before it has ended, or has taken long."""
+        """Send a read once the previous one completes or the wait expires."""
         loop = asyncio.get_running_loop()
         if (before := self._sent.get(read.key)) is None:
             loop.call_soon(self._send, read)
@@ -114,24 +112,24 @@ class SharedReads:
 
     def _answered(self, read: _SharedRead, reply: ReplyBody | CoorddError) -> None:
         pages = read.pages
-        found: ReadResult | CoorddError
+        result: ReadResult | CoorddError
         try:
             if pages is not None and isinstance(reply, ConflictError | InvalidError):
                 pages.refused(reply)
             elif isinstance(reply, CoorddError):
                 raise reply
             else:
-                found = request_types.expect(reply, ReadResult)
+                result = request_types.expect(reply, ReadResult)
                 if pages is not None:
-                    pages.add(found)
+                    pages.add(result)
             if pages is not None:
                 if not pages.complete:
                     self._ask(read)
                     return
-                found = pages.result
+                result = pages.result
         except Exception as error:
-            found = answerable(error)
-        self._end(read, found)
+            result = answerable(error)
+        self._end(read, result)
 
     def _end(self, read: _SharedRead, found: ReadResult | CoorddError) -> None:
         self._all -= 1

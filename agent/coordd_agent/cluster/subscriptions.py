@@ -1,15 +1,15 @@
-"""Shares subscriptions: the agent has one at the servers for each query and token, however many
-callers on this host follow it. Results for one token are never given to another. DNS uses them too,
-so `?cached` has what DNS was asked for, also while no server can be reached.
+"""Shares subscriptions: the agent holds one per query and token, however many local callers follow
+it. Results are never shared between tokens. DNS uses them too, so `?cached` can serve what DNS has
+queried, even while no server is reachable.
 
-A subscription ends some seconds after its last use, because a caller that waits for changes in a loop
-comes back before that. One that has answered `latest` is kept longer, also to answer while no server
-can be reached.
+A subscription lingers for a few seconds after its last use, because a caller that loops over
+blocking queries returns within that time. One that has served `latest` is kept longer, partly to
+answer during an outage.
 
-A server lets one connection wait for some 16,000 different things. So callers get `places` for
-three quarters of them, and no token can take all of these. The rest is for the agent's own queries
-and for subscriptions that nobody follows any more. Another datacenter has smaller limits, because
-the server passes on fewer waiting reads.
+A server allows about 16,000 distinct blocking queries per connection. Callers get a `quota` of
+three quarters of them, which no single token can exhaust. The rest is for the agent's own queries
+and lingering subscriptions. Remote datacenters have lower limits, because a server forwards fewer
+blocking queries.
 """
 
 import asyncio
@@ -56,7 +56,7 @@ MAX_REMOTE = 1_792
 """Limit for followed and unused subscriptions in one remote datacenter. A server passes on 2,048
 waiting reads for one connection, and the rest of them is for DNS."""
 QUERY_BYTES = 2 * 1024
-"""A waiting read counts once more for each so many bytes of its query and token."""
+"""Each multiple of this size of query and token costs one more quota slot."""
 
 _size = msgspec.msgpack.Encoder()
 _NO_VALUE = KvPairs(())
@@ -163,7 +163,7 @@ class _Unused:
 
 
 class Subscriptions:
-    """A slow follower misses results that were replaced meanwhile."""
+    """Shared subscriptions. A slow follower skips intermediate results."""
 
     def __init__(
         self,
@@ -189,14 +189,14 @@ class Subscriptions:
 
     @property
     def silence_s(self) -> float:
-        """Return for how many seconds at most no server has been connected; 0 if one is."""
+        """Return an upper bound for the seconds since a server was last connected; 0 if one is."""
         now = time.monotonic()
         if self._cluster.connected:
             self._connected_at = now
         return now - self._connected_at
 
     def hold(self) -> None:
-        """Pass on no result from now on."""
+        """Stop publishing results."""
         self._held = True
 
     def contact(self, at: float) -> None:
@@ -206,11 +206,11 @@ class Subscriptions:
         return len(self._shared)
 
     async def subscribe(self, query: AnyQuery, *, token: str | None, own: bool = False) -> AsyncGenerator[View]:
-        """Yield the query's present result and then each change. Raises: RequestError if the
-        servers end the subscription; BusyError.
+        """Yield the query's current result and then each change. Raises: RequestError if the
+        servers cancel the subscription; BusyError.
 
-        With `own` the agent itself asks. That takes no place from callers, and ends with its last
-        use, because the agent keeps the result itself. Without a token, the agent's own counts.
+        `own` marks the agent's own query. It uses no quota and does not linger, because the agent
+        caches the result itself. A `token` of None means the agent's token.
         """
         key = _Key(query, self._cluster.token if token is None else token)
         if not own:
@@ -299,7 +299,8 @@ class Subscriptions:
             self._end(self._unused.victim())
 
     def _sweep(self) -> None:
-        """End what was not used for long, unless no server answers: it could not be fetched again."""
+        """Cancel idle subscriptions, unless no server is reachable: they could not be fetched
+        again."""
         now = time.monotonic()
         for key in list(self._unused.groups) if self._cluster.connected else ():
             shared = self._shared[key]

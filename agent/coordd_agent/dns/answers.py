@@ -1,8 +1,8 @@
-"""Builds the answer to a question, as Consul does in every detail, even where that is odd.
+"""Builds the answer to a DNS question, matching Consul exactly, including its quirks.
 
-An answer depends only on the fields of `Resolution`. If a view is not available yet, it is noted in
-`views.missing`, and the answer is SERVFAIL or lacks what that view would have added. The caller can
-fetch the missing views and ask again.
+An answer depends only on the fields of `Resolution`. A view that is not cached yet is recorded in
+`views.missing`, and the answer is then SERVFAIL or incomplete. The caller can fetch the missing
+views and retry.
 """
 
 import random
@@ -49,7 +49,7 @@ from coordd_agent.dns.views import Instance, NodeView, Views, node_address, serv
 from coordd_agent.settings import DnsSettings
 
 _MAX_ALIASES = 3
-"""How many host names are followed if each leads to the next."""
+"""Maximum length of a CNAME chain that is followed."""
 _MAX_NAME_SERVERS = 3
 
 
@@ -60,7 +60,7 @@ class _Chosen(NamedTuple):
 
 @dataclass
 class Resolution:
-    """One question while it is being answered."""
+    """The state of resolving one question."""
 
     question: Question
     views: Views
@@ -150,7 +150,7 @@ class Resolution:
         if near != "_ip":
             return self.here.node if near == "_agent" else near
         edns = self.question.edns
-        if edns and edns.subnet:  # another resolver has asked, and tells its client's network
+        if edns and edns.subnet:  # a forwarding resolver has sent its client's subnet
             asker = _first_address(edns.subnet)
         else:
             asker = make.numeric_address(self.client or "127.0.0.1")
@@ -219,7 +219,7 @@ class Resolution:
         return DnsAnswer(NXDOMAIN, authority=[self._soa()])
 
     def _no_records_here(self) -> DnsAnswer:
-        """Answer without records. NXDOMAIN would say that there are no names below this one either."""
+        """Answer NODATA. NXDOMAIN would also deny the names below this one."""
         if self.domain in (domain.lower().rstrip(".") for domain in self.settings.nxdomain_above_names):
             return self._no_such_name()
         return DnsAnswer(authority=[self._soa()])
@@ -228,11 +228,11 @@ class Resolution:
 
     @property
     def _wan(self) -> bool:
-        """Whether to answer with addresses for outside: always for another datacenter."""
+        """Return whether to use WAN addresses, which is always so for a remote datacenter."""
         return self.settings.wan_addresses or bool(self.views.datacenter)
 
     def _look_at(self, datacenter: str) -> None:
-        """Answer from the catalog of this datacenter from now on; "" stands for the agent's own."""
+        """Switch to the catalog of this datacenter; "" is the local one."""
         self.views.datacenter = datacenter
         self.datacenter = datacenter or self.settings.datacenter
 
@@ -243,16 +243,16 @@ class Resolution:
             return None
         chosen = [one for one, reason in select(known, lookup.tag, self.settings) if not reason]
         if not chosen and not lookup.datacenter:
-            for place in dict.fromkeys(place for one in known for place in one.failover):
-                instances = self._backup(lookup, place)
+            for target in dict.fromkeys(target for instance in known for target in instance.failover):
+                instances = self._backup(lookup, target)
                 if instances is None or instances:
                     return instances
             self._look_at("")
         return self._in_order(chosen)
 
     def _backup(self, lookup: ServiceLookup, place: str) -> list[Instance] | None:
-        """Return the instances in a place that the service names for a time without instances here,
-        or None if a view is missing."""
+        """Return the instances of one of a service's failover targets, or None if a view is
+        missing."""
         names, _, datacenter = place.lower().rpartition("@")
         tag, _, service = names.rpartition(".")
         if datacenter not in (self.views.datacenters() or ()):
@@ -268,11 +268,11 @@ class Resolution:
         found = self.views.prepared(lookup.query)
         if not found:
             return None if found is None else _Chosen([], 0)
-        judged = self.views.judged(found[0], lookup.datacenter)
-        if judged is None:
+        verdicts = self.views.judged(found[0], lookup.datacenter)
+        if verdicts is None:
             return None
         query = found[0].query
-        chosen = [one for one, reason in judged if not reason]
+        chosen = [instance for instance, reason in verdicts if not reason]
         if not chosen and (query.datacenters or query.nearest_datacenters):
             remote = self._fail_over(found[0], lookup.datacenter)
             if remote is None:
@@ -285,17 +285,17 @@ class Resolution:
         return _Chosen(instances, self.settings.service_ttl_of(query.service.lower()) if ttl is None else ttl)
 
     def _fail_over(self, found: PreparedQueryInfo, home: str) -> list[Instance] | None:
-        """Return the instances of the first datacenter that has some, and answer from its catalog
-        from now on. One that can't be reached counts as one without instances. `home` is the
-        datacenter of the query, "" for the agent's own. Returns None if a view is missing."""
+        """Return the instances of the first datacenter that has any, and switch to its catalog.
+        Unreachable datacenters are skipped. `home` is the query's datacenter, "" for the local one.
+        Return None if a view is missing."""
         joined, own = self.views.datacenters() or (), self.settings.datacenter
         names = (own, *(name for name in joined if name != home)) if home else joined
         for name in failover_order(found.query, names):
             self._look_at(name if name in joined else "")
-            judged = self.views.judged(found, home)
+            verdicts = self.views.judged(found, home)
             if self.views.missing:
                 return None
-            if chosen := [one for one, reason in judged or () if not reason]:
+            if chosen := [instance for instance, reason in verdicts or () if not reason]:
                 return chosen
         self._look_at(home)
         return None if self.views.missing else []
@@ -344,7 +344,8 @@ class Resolution:
         return records
 
     def _srv_target(self, one: Instance) -> tuple[Name | None, str]:
-        """Return the name to which an SRV record points, and the address or host name behind it."""
+        """Return the target name of an SRV record, and the address or host name that it resolves
+        to."""
         wan = self._wan
         own = self._own_address(self.owner, one, SRV)
         address = own or node_address(one.node, SRV, wan)
@@ -411,7 +412,7 @@ class Resolution:
         return chain + self._behind(target, lookup, ANY, ttl, depth + 1)
 
     def _behind(self, name: Name, lookup: Lookup, qtype: int, ttl: int, depth: int) -> list[ResourceRecord]:
-        """Return the addresses of one of our own names, to which a CNAME leads."""
+        """Return the addresses of a CNAME target in our own domains."""
         before = self.views.datacenter
         if isinstance(lookup, ServiceLookup | QueryLookup | NodeLookup):
             if lookup.datacenter and lookup.datacenter not in (self.views.datacenters() or ()):

@@ -1,4 +1,4 @@
-"""Finds out what a name stands for, and looks nothing up.
+"""Parses DNS names into lookups, without consulting the catalog.
 
 `parse` follows Consul's grammar. The rightmost keyword (`service`, `node`, `addr` …) decides. The
 labels before it name the thing, and those after it the datacenter, in upper or lower case:
@@ -56,7 +56,7 @@ class QueryLookup(NamedTuple):
 
 class AddressLookup(NamedTuple):
     address: IPv4Address | IPv6Address | None
-    """None if the name has a number of digits that no address has."""
+    """None if the hex label has an invalid length."""
     domain: str
 
 
@@ -73,7 +73,7 @@ class InnerName(NamedTuple):
 
 
 class Unknown(NamedTuple):
-    """A name in one of our domains that nothing can have."""
+    """A name in our domains that can't exist."""
 
     domain: str
 
@@ -110,11 +110,11 @@ def parse(name: Sequence[bytes], qtype: int, domains: Sequence[str], datacenter:
 @lru_cache(maxsize=4)
 def names_of_node(node: str, node_id: str, address: str, domains: tuple[str, ...], datacenter: str) -> frozenset[str]:
     """Return all names, in lower case, that always lead to this node. Those of services may lead to any host."""
-    things = [f"{name.lower()}.node" for name in (node, node_id) if name]
+    prefixes = [f"{name.lower()}.node" for name in (node, node_id) if name]
     with suppress(ValueError):
-        things.append(f"{ipaddress.ip_address(address).packed.hex()}.addr")
-    places = "", f".{datacenter.lower()}", f".{datacenter.lower()}.dc"
-    return frozenset(f"{thing}{place}.{domain}" for thing in things for place in places for domain in domains)
+        prefixes.append(f"{ipaddress.ip_address(address).packed.hex()}.addr")
+    suffixes = "", f".{datacenter.lower()}", f".{datacenter.lower()}.dc"
+    return frozenset(f"{prefix}{suffix}.{domain}" for prefix in prefixes for suffix in suffixes for domain in domains)
 
 
 @lru_cache

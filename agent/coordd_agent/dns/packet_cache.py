@@ -1,15 +1,14 @@
-"""Finished answers, ready to be sent: a question's bytes → its answer's bytes, both without the id.
+"""A cache of encoded responses, keyed by the query's bytes. Both exclude the message id.
 
-The servers look up each question in `ready` themselves. It has several variants of each answer,
-with the instances in different orders, of which one is chosen at random. If it has nothing, `take`
-looks among all stored answers, and else the answer is built and stored with `put`.
+The server looks each query up in `ready` directly, and picks one of several variants at random,
+each with the instances in a different order. On a miss, `take` searches all entries; if that misses
+too, the answer is built and stored with `put`.
 
-A large service has more instances than fit into an answer. So now and then another variant is
-built, which replaces the oldest.
+A large service has more instances than fit in one answer, so a new variant periodically replaces
+the oldest.
 
-The number of answers and their size are limited, and the oldest are removed first. That a name does
-not exist is stored only when it is asked for a second time. Otherwise a flood of random names would
-push out the useful answers.
+The cache is bounded by entries and bytes, and evicts the oldest first. A negative answer is cached
+only on its second query, so that a flood of random names can't evict useful answers.
 """
 
 from collections.abc import Callable, Iterable
@@ -19,7 +18,7 @@ from coordd_agent.cluster.remote import AnyQuery
 VARIANTS = 8
 NOTHING = (b"",) * VARIANTS
 _MAX_DRAWN_AT_ONCE = 1_500
-"""Variants of a longer answer are built one by one, one for each question: building them takes long."""
+"""For longer answers, each query builds only one variant, because building is slow."""
 _MAX_KEY_BYTES = 300
 """Longest question whose answer is stored. No ordinary question is longer."""
 
@@ -41,7 +40,7 @@ class _Entry:
             variants = [message] * VARIANTS
         elif len(variants) > 1 and len(message) <= _MAX_DRAWN_AT_ONCE:
             # The question has come for the second time. Building the other variants is cheap now, because the data is
-            # still in the processor's caches.
+            # still in the CPU cache.
             variants += [draw() for _ in range(VARIANTS - len(variants))]
         different: dict[bytes, bytes] = {}
         # Made from a list, because a tuple made from a generator is reallocated while it grows, and is then slower to read.
@@ -99,7 +98,7 @@ class PackedAnswers:
         return entry.variants
 
     def varies(self, key: bytes) -> bool:
-        """Return whether a finished answer may look different if it is built again."""
+        """Return whether rebuilding a cached answer may give a different variant."""
         return key in self.ready and self._entries[key].varies
 
     def take_used(self) -> set[AnyQuery]:
@@ -109,7 +108,7 @@ class PackedAnswers:
         return used
 
     def drop(self, query: AnyQuery) -> None:
-        """Remove all answers that were made from the view of `query`."""
+        """Invalidate all answers that were built from the view of `query`."""
         for key in self._made_from.pop(query, ()):
             self._remove(key)
 

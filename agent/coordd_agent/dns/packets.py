@@ -36,7 +36,7 @@ from coordd_agent.settings import DnsSettings
 _MIN_UDP, _MAX_UDP, _UDP_HEADER = 512, 65_467, 8
 _MAX_TCP = 65_523
 _LITTLE = 100 + _UDP_HEADER
-"""If an answer is too large by no more than this, Consul first leaves out one record."""
+"""If an answer exceeds the limit by at most this many bytes, Consul first drops one record."""
 MAX_TCP_ANSWERS, MAX_TCP_SRV_ANSWERS = 4_096, 1_024
 _MAX_POINTER = 0x3FFF
 
@@ -69,7 +69,7 @@ class DnsAnswer(msgspec.Struct):
     authority: list[ResourceRecord] = []
     additional: list[ResourceRecord] = []
     choice: bool = False
-    """Whether the client needs only one of the records. Then an answer that lacks some is complete."""
+    """Whether the client needs only one of the records, so that a subset is a complete answer."""
     shuffled: bool = False
     """Whether the records are in random order, so that the next answer may differ."""
     local_subnet: bool = False
@@ -77,7 +77,7 @@ class DnsAnswer(msgspec.Struct):
 
 
 class _Message:
-    """A message while it is written. A name that it already has becomes a pointer."""
+    """A message being encoded, with name compression."""
 
     def __init__(self, question: Question, compress: bool) -> None:
         self.data = bytearray(12)

@@ -13,9 +13,9 @@ from typing import NamedTuple
 from coordd_agent.dns.records import CLIENT_SUBNET, FORMERR, NOTIFY, NOTIMP, OPT, OPTION_FIELDS, QUERY, RECORD_FIELDS
 
 BADVERS = 16
-"""An error code with more than four bits. The upper eight bits are in the OPT record."""
+"""An extended RCODE. Its upper eight bits are in the OPT record."""
 _OWN_SIZE = 1232
-"""Size of the UDP datagrams that this server accepts, as it tells clients."""
+"""The UDP payload size that this server advertises in EDNS."""
 
 _HEADER = Struct("!HHHHHH")
 _TYPE_CLASS = Struct("!HH")
@@ -23,8 +23,8 @@ _OPT_RECORD = Struct("!BHHIH")
 
 
 class Unreadable(Exception):  # noqa: N818  a fact about the packet, not about this program
-    """The packet has no question that can be answered. `reply` is what to send back, or None for
-    responses and for bytes that are no DNS message."""
+    """The packet has no answerable question. `reply` is the error response, or None if the packet
+    is itself a response or is not a DNS message."""
 
     def __init__(self, reply: bytes | None) -> None:
         super().__init__("unreadable DNS message")
@@ -51,7 +51,7 @@ class Question(NamedTuple):
     """The question section as it was received. The answer repeats it."""
     edns: Edns | None
     key: bytes
-    """The same for all questions with the same answer, or b"" if the answer is only for this client."""
+    """The cache key, or b"" if the answer is specific to this client."""
 
     @property
     def owner(self) -> bytes:
@@ -60,7 +60,7 @@ class Question(NamedTuple):
 
 
 def read_question(packet: bytes) -> Question:
-    """Decode a question. Raises: Unreadable, and nothing else, whatever the packet has."""
+    """Decode a question. Raises: only Unreadable, for any input."""
     if len(packet) < 12:
         raise Unreadable(None)
     _, flags, questions, answers, authorities, additionals = _HEADER.unpack_from(packet)
@@ -113,7 +113,7 @@ def _edns(packet: bytes, offset: int, records: int) -> tuple[Edns | None, bytes 
         kind, size, flags, length = RECORD_FIELDS.unpack_from(packet, offset)
         data = packet[offset + 10 : offset + 10 + length]
         if len(data) != length:
-            raise ValueError("record goes on behind the end")
+            raise ValueError("record extends past the end")
         if kind == OPT and at_root:
             if edns is not None:
                 raise Unreadable(_bare_header(packet, QUERY, FORMERR))
@@ -144,7 +144,7 @@ def _subnet(options: bytes) -> bytes:
         code, length = OPTION_FIELDS.unpack_from(options, offset)
         value = options[offset + 4 : offset + 4 + length]
         if len(value) != length:
-            raise _OptionsError("option goes on behind the end")
+            raise _OptionsError("option extends past the end")
         if code == CLIENT_SUBNET:
             return _checked_subnet(value)
         offset += 4 + length
@@ -159,7 +159,7 @@ def _checked_subnet(value: bytes) -> bytes:
     if prefix > {0: 0, 1: 32, 2: 128}.get(family, -1) or len(value) != 4 + used:
         raise _OptionsError("not a subnet")
     if prefix % 8 and value[-1] & 0xFF >> prefix % 8:
-        raise _OptionsError("address goes on behind its prefix")
+        raise _OptionsError("address is longer than its prefix")
     return value
 
 

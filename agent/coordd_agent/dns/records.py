@@ -1,4 +1,4 @@
-"""Builds single DNS records, and names the numbers of the protocol as the RFCs do.
+"""Builds DNS records, and defines the protocol's constants with their RFC names.
 
 A `Name` is a name as DNS encodes it, without compression. Nodes and services have no records if DNS
 can't represent their names, as with `a..b` or a label of 64 characters.
@@ -53,8 +53,8 @@ def ip_of(address: str) -> IPv4Address | IPv6Address | None:
 
 
 def numeric_address(text: str) -> IPv4Address | IPv6Address:
-    """Parse an IP address. `::ffff:10.0.0.1` becomes the IPv4 address 10.0.0.1: a socket for both
-    families writes it so. Raises: ValueError."""
+    """Parse an IP address. An IPv4-mapped address from a dual-stack socket (`::ffff:10.0.0.1`)
+    becomes IPv4. Raises: ValueError."""
     address = ipaddress.ip_address(text)
     return getattr(address, "ipv4_mapped", None) or address
 
@@ -73,8 +73,8 @@ def domain_name(text: str) -> Name | None:
 
 @lru_cache(maxsize=32_768)
 def host_name(text: str) -> Name | None:
-    """Encode the host name in an address field, or return None if it is not valid. Old
-    registrations may contain some, from before they were checked."""
+    """Encode the host name in an address field, or return None if it is invalid. Registrations that
+    predate validation may have invalid names."""
     return domain_name(text) if is_host(text) else None
 
 

@@ -1,11 +1,11 @@
-"""Other name servers. They answer questions about other domains, and resolve host names in the
-addresses of services.
+"""Upstream name servers, which answer queries for other domains and resolve host names in service
+addresses.
 
-Each question is sent from a port of its own, with a random id. An answer is accepted only from the
-address that was asked, and only if it repeats the id and the question. That makes it hard to forge.
+To make spoofing hard, each query uses its own port and a random id, and a response must come from
+the queried address and repeat the id and the question.
 
-Equal questions that wait at the same time are sent only once. So if two servers name each other as
-recursors, a question does not circle between them.
+Concurrent identical queries are deduplicated. This also prevents a forwarding loop between two
+servers that list each other as recursors.
 """
 
 import asyncio
@@ -25,7 +25,7 @@ _MAX_REPLY = 65_535
 _MAX_HOSTS = 1_024
 _MAX_HOST_RECORDS = 64
 _RETRY_S = 5
-"""Seconds until a host without an answer is asked for again."""
+"""Seconds before a failed host lookup is retried."""
 
 
 class Recursors:
@@ -36,14 +36,14 @@ class Recursors:
         self.serves_other_hosts = not all(one.is_loopback for one in self._networks)
         self._under_way: dict[tuple[bytes, bool], asyncio.Task[bytes | None]] = {}
         self._hosts: dict[HostLookup, tuple[float, float, tuple[ResourceRecord, ...]]] = {}
-        """The records of each host, with the times from when and until when they are valid."""
+        """The records of each host, with the start and end of their validity."""
 
     def serve(self, client: str) -> bool:
         address = numeric_address(client.partition("%")[0])
         return any(address in network for network in self._networks)
 
     async def pass_on(self, packet: bytes, question: bytes, over_tcp: bool) -> bytes | None:
-        """Return another name server's answer to the packet with this question, or None."""
+        """Forward the packet, and return a recursor's response or None."""
         key = (packet[2:], over_tcp)
         asking = self._under_way.get(key)
         if asking is None:
@@ -55,7 +55,7 @@ class Recursors:
     # --- hosts --------------------------------------------------------------------------------------------------------
 
     def known(self, lookup: HostLookup) -> tuple[ResourceRecord, ...] | None:
-        """Return the valid records of a host, () if it has none, or None if it must be asked for."""
+        """Return a host's unexpired records, () if it has none, or None on a cache miss."""
         now = time.monotonic()
         since, until, records = self._hosts.get(lookup, (0.0, 0.0, ()))
         return tuple(one._replace(ttl=one.ttl - int(now - since)) for one in records) if until > now else None
@@ -188,8 +188,8 @@ def _addresses(reply: bytes, offset: int) -> list[ResourceRecord]:
 
 
 def _name(message: bytes, offset: int) -> tuple[Name, int]:
-    """Return the name at `offset` without compression, and the offset after it. Pointers must lead
-    backwards, so that they can't form a circle."""
+    """Return the decompressed name at `offset`, and the offset after it. Pointers must point
+    backwards, which rules out loops."""
     name, behind, lowest = b"", 0, offset
     while length := message[offset]:
         if length >= 0xC0:

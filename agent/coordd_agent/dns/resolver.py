@@ -1,10 +1,11 @@
-"""From a packet to its reply.
+"""Turns a DNS query packet into its response.
 
-`Resolver.reply` builds the answer from the views in the agent's cache. If a view, the address of a
-host outside our domains, or the answer of another name server must be fetched first, it returns a
-`Waiting`. Then `await complete(waiting)` returns the reply. It waits for views for `max_wait_ms`
-in total, and for each recursor for `recursor_timeout_ms`. Finished answers are stored in `packed` for
-the next time.
+`Resolver.reply` builds the answer from the views in the agent's cache. If it first needs a view, an
+external host's address or a recursor's response, it returns a `Waiting`, and `await
+complete(waiting)` returns the response. That waits up to `max_wait_ms` for all views, and
+`recursor_timeout_ms` for each recursor.
+
+Encoded responses are cached in `packed`.
 """
 
 import asyncio
@@ -31,16 +32,17 @@ from coordd_agent.settings import DnsSettings
 log = logging.getLogger(__name__)
 
 USES = 16
-"""Number of finished answers that are sent before another variant of one of them is built."""
+"""Number of packet cache hits between two builds of a new variant."""
 VARYING_SHARE = 0.01
 """Largest share of the time that is spent on building variants."""
 _MAX_FAILURES_LOGGED = 10
 _MAX_ROUNDS = 4
-"""How often missing views are fetched for one answer. One view may name a host whose view is needed next."""
+"""Maximum rounds of fetching missing views for one answer. A view may name a host whose view is
+needed next."""
 
 
 class Counters:
-    """Counters that `coordctl info` shows. `packed` counts finished answers that were sent."""
+    """Counters that `coordctl info` shows. `packed` counts packet cache hits."""
 
     def __init__(self) -> None:
         self.packed = 0
@@ -108,17 +110,17 @@ class Resolver:
         return set().union(*(packed.take_used() for packed in self.packed.values()))
 
     def forget_answers(self) -> None:
-        """Discard all finished answers. This is for changes that belong to no view, such as the list of servers."""
+        """Clear the packet cache, after a change that no view covers, such as the server list."""
         for packed in self.packed.values():
             packed.clear()
 
     def ready(self, transport: Transport) -> dict[bytes, tuple[bytes, ...]]:
-        """Return the finished answers, or {} if no server was reached for longer than
-        `max_stale_ms`. The caller reports their use with `gave`."""
+        """Return the cached responses, or {} if no server was reachable for `max_stale_ms`. The
+        caller reports hits with `record_hits`."""
         return self.packed[transport].ready if self._source.fresh() else {}
 
     def gave(self, number: int, question: bytes, transport: Transport) -> None:
-        """Count finished answers that were sent, and now and then build another variant of one."""
+        """Count packet cache hits, and periodically build a new variant."""
         before = self.counters.packed
         self.counters.packed += number
         begin = time.monotonic()
@@ -194,11 +196,12 @@ class Resolver:
         return reply
 
     async def trace(self, packet: bytes) -> DnsTrace:
-        """Explain how a program here is answered. Raises: InvalidError if this is no question."""
+        """Explain the answer that a local client would get. Raises: InvalidError if the packet is
+        not a DNS query."""
         try:
             question = read_question(packet)
         except Unreadable as error:
-            raise InvalidError("this is no DNS question") from error
+            raise InvalidError("the packet is not a valid DNS query") from error
         reply = self.reply(packet, Transport.LOOPBACK, "127.0.0.1")
         if isinstance(reply, Waiting) and not reply.pass_on:
             await self.complete(reply)
@@ -223,7 +226,8 @@ class Resolver:
             return DnsAnswer(SERVFAIL), views
 
     def _failed(self, question: Question) -> None:
-        """Log an exception. Anyone may send questions, so an error that one causes must not end the agent."""
+        """Log an exception. Anyone can send queries, so an error that a query causes must not stop
+        the agent."""
         self.counters.failed += 1
         if self.counters.failed <= _MAX_FAILURES_LOGGED:
             log.exception("question not answered", extra={"facts": {"question": question.section.hex()}})
@@ -235,7 +239,7 @@ class Resolver:
         return self._pack(question, made, views, transport)
 
     def _pack(self, question: Question, made: DnsAnswer, views: Views, transport: Transport) -> bytes:
-        """Encode the answer, and store it as a finished one if it stays valid until a view changes."""
+        """Encode the answer, and cache it if it stays valid until a view changes."""
         message = self._message(question, made, transport)
         lasting = views.lasting and not views.missing and message[1] & 15 != SERVFAIL
         if lasting and not (made.elsewhere and self._serves_some(transport)):

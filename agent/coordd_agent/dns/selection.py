@@ -64,8 +64,9 @@ def _health_fault(one: Instance, settings: DnsSettings) -> str:
 
 
 def _with_floor(verdicts: list[JudgedInstance], tags: tuple[str, ...], settings: DnsSettings) -> list[JudgedInstance]:
-    """Ignore all checks if they leave less than `min_answered_percent`: so many failures are more
-    likely a fault of the checks. Instances in maintenance still stay out."""
+    """Ignore all checks if fewer than `min_answered_percent` of the instances would remain: the
+    checks are then more likely broken than the instances. Instances in maintenance stay
+    excluded."""
 
     def counts(one: Instance) -> bool:
         return not one.maintenance and not _tag_fault(one, tags)

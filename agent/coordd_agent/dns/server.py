@@ -1,10 +1,9 @@
-"""The sockets of the DNS server. UDP and TCP share one port.
+"""The DNS server's sockets. UDP and TCP share one port.
 
-Over UDP, the questions of a batch with a finished answer are answered first, with few system calls,
-and the others one by one. If something must be fetched, a task waits for it. There are at most
-`max_waiting` such tasks, and further questions of this kind are dropped.
+In each UDP batch, packet cache hits are answered first. A query that needs a fetch gets a task;
+beyond `max_waiting` such tasks, these queries are dropped.
 
-Over TCP, each message follows its length in two bytes.
+Over TCP, each message has a two-byte length prefix.
 """
 
 import asyncio
@@ -111,10 +110,10 @@ class DnsServer:
         near = datagrams.near(len(questions))
         for_near, for_far = resolver.ready(Transport.LOOPBACK), resolver.ready(Transport.UDP)
         tables = [for_near if is_near else for_far for is_near in near]
-        found = list(map(dict.get, tables, questions, repeat(NOTHING)))
-        # A separate pass over all answers, so that the processor can load several from memory at the same time.
+        cached = list(map(dict.get, tables, questions, repeat(NOTHING)))
+        # A separate pass over all answers, so that the CPU can load several from memory at the same time.
         variant = int(VARIANTS * random.random())  # noqa: S311  spreads load, guards nothing
-        replies = list(map(itemgetter(variant), found))
+        replies = list(map(itemgetter(variant), cached))
         resolver.counters.dropped += datagrams.answer(replies)
         others = [] if all(replies) else [slot for slot, reply in enumerate(replies) if not reply]
         for slot in others:

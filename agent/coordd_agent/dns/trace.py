@@ -1,4 +1,4 @@
-"""Explains an answer: why it contains an instance of a service or not."""
+"""Explains why an answer includes or omits each instance of a service."""
 
 from collections.abc import Mapping, Sequence
 
@@ -46,7 +46,7 @@ def trace(
 def _verdicts(
     lookup: Lookup, views: Views, settings: DnsSettings
 ) -> tuple[ServiceHealth | None, Sequence[tuple[Instance, str]]]:
-    """Return the query for the instances, or None, and the judgement of each of them."""
+    """Return the query for the instances, or None, and the verdict on each instance."""
     if isinstance(lookup, ServiceLookup):
         known = views.service(lookup.service, lookup.mesh) or ()
         return ServiceHealth(lookup.service, lookup.mesh), select(known, lookup.tag, settings)
@@ -73,4 +73,4 @@ def _not_in_packet(one: Instance, records: list[Record], kept: int, maximum: int
         return f"has the host name {address}: an answer has addresses, or one host name"
     if limit and len(records) == limit:
         return f"an answer has at most {limit} records; they are drawn each time"
-    return f"{address} is no address of the type that was asked for"
+    return f"{address} does not match the query type"

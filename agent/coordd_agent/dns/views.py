@@ -72,9 +72,9 @@ class Instance(msgspec.Struct, frozen=True):
 
     @property
     def failover(self) -> tuple[str, ...]:
-        """Where to look while no instance here is healthy."""
-        places = self.later.get("failover", ())
-        return tuple(places) if isinstance(places, list | tuple) else ()
+        """Return the failover targets, which are used while no local instance is healthy."""
+        targets = self.later.get("failover", ())
+        return tuple(targets) if isinstance(targets, list | tuple) else ()
 
 
 class HostLookup(NamedTuple):
@@ -91,8 +91,8 @@ Overlay: TypeAlias = Callable[[AnyQuery, QueryResult], QueryResult]
 
 
 class Shapes:
-    """Converted results, each kept for as long as the cache holds the same result. Empty results
-    are not kept: the cache does not tell when it drops them."""
+    """Memoizes converted results while the cache holds the same result. Empty results are not
+    memoized, because the cache does not report their eviction."""
 
     def __init__(self) -> None:
         self._shapes: dict[AnyQuery, tuple[QueryResult, dict[str, object]]] = {}
@@ -118,7 +118,7 @@ class Views:
         self.missing: set[AnyQuery] = set()
         self.missing_hosts: set[HostLookup] = set()
         self.lasting = True
-        """Whether the answer stays valid until a view changes. If not, it must not be stored."""
+        """Whether the answer is cacheable, that is, valid until a view changes."""
         self.datacenter = ""
         """The other datacenter whose catalog is looked at, or "" for the agent's own."""
         self._source = source
@@ -181,10 +181,11 @@ class Views:
         result = self._look(query)
         if not isinstance(result, Coordinates):
             return {}
-        return self._shapes.get(query, result, lambda: {node.lower(): place for node, place in result.nodes})
+        return self._shapes.get(query, result, lambda: {node.lower(): coordinate for node, coordinate in result.nodes})
 
     def servers(self) -> tuple[Instance, ...]:
-        """Return the cluster's servers as instances, though nobody registers them."""
+        """Return the cluster's servers as instances, although they are not registered as a
+        service."""
         return tuple(_instance(server_entry(one)) for one in self._server_list() or ())
 
     def _servers_on_nodes(self) -> list[HealthEntry] | None:

@@ -183,7 +183,7 @@ def test_each_instance_has_its_reason(catalog: HandmadeCatalog) -> None:
     assert told == {
         "c": "critical: c0",
         "d": "has no tag v1",
-        "e": "fd00::5 is no address of the type that was asked for",
+        "e": "fd00::5 does not match the query type",
         "f": "has the host name db.example.com: an answer has addresses, or one host name",
     }
     assert (found.service, found.rcode, found.size, found.most, found.age_ms) == ("web", "NOERROR", 54, 512, 250)
@@ -215,7 +215,7 @@ def test_instances_of_a_prepared_query(catalog: HandmadeCatalog) -> None:
 def test_other_names_have_no_instances(catalog: HandmadeCatalog) -> None:
     found = trace(Asker(catalog), "nobody.node.coord")
     assert (found.service, found.rcode, found.age_ms, found.instances) == ("", "NXDOMAIN", -1, ())
-    with pytest.raises(InvalidError, match="no DNS question"):
+    with pytest.raises(InvalidError, match="not a valid DNS query"):
         asyncio.run(Asker(catalog).resolver.trace(b"no question"))
 
 
