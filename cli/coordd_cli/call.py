@@ -1,17 +1,16 @@
-"""What every command shares: settings, a connection, a way to print, and exit codes.
+"""The context that every command shares: settings, connection, output and exit codes.
 
-`@command` turns such a function into one that typer can run:
+`@command` turns a function into a typer command:
 
     @command
     def get(call: Call, key: str) -> None:
         call.render.one(as_object(call.link.read(KvGet(key), KvPairs)))
 
-It adds the options that all commands have, such as --token-file, and makes the `Call` from them. If
-the function raises an error of coordd, the user sees a sentence, and the process ends with the exit
-code of that error (`exits.py`).
+It adds the shared options, such as --token-file, and builds the `Call` from them. If the function
+raises a coordd error, the message is printed and the process exits with that error's exit code
+(`exits.py`).
 
-The shared options may also stand before the command's name. If an option is given twice, the later
-one counts.
+Shared options may also precede the command's name. If an option is given twice, the last one wins.
 """
 
 import functools
@@ -101,7 +100,8 @@ class Call:
 
     @property
     def lasting_link(self) -> "Link":
-        """The connection for a lasting command, which also waits for an agent that is away."""
+        """Return the connection for a long-running command, which waits if the agent is
+        unavailable."""
         return self._opened(lasting=True)
 
     def _opened(self, *, lasting: bool) -> "Link":
@@ -113,12 +113,13 @@ class Call:
 
     @property
     def about_token(self) -> str:
-        """Return which token is used, for the end of a sentence that says what was denied."""
+        """Return a phrase that names the token in use, to append to a permission error."""
         return f"(token: {self.resolved.token_source if self._has_token else 'none given'})"
 
     @property
     def advice(self) -> str:
-        """Return how to get a token, or "" if there is one. It is printed below what was denied."""
+        """Return a hint on how to get a token, or "" if one is set. It is printed after a
+        permission error."""
         return "" if self._has_token else _HOW_TO_BE_ALLOWED
 
     @property
@@ -127,8 +128,8 @@ class Call:
 
     @property
     def left_out(self) -> str:
-        """Return a sentence if the token could not read everything that was asked for, or "".
-        Without it, an empty list would look like a catalog without services."""
+        """Return a warning if ACLs filtered the results, or "". Without it, an empty list would
+        look like an empty catalog."""
         is_filtered = self._link is not None and self._link.filtered
         return f"what the token may not read is left out {self.about_token}" if is_filtered else ""
 
@@ -140,7 +141,7 @@ class Call:
 
 
 def remember_options(context: typer.Context, given: dict[str, Any]) -> None:
-    """Keep the shared options that were given so far. Those of an inner command count more."""
+    """Record the shared options parsed so far. A subcommand's options override its parent's."""
     context.obj = {**(context.obj or {}), **{key: value for key, value in given.items() if value not in (None, [])}}
 
 
@@ -175,7 +176,7 @@ def command(function: Callable[Concatenate[Call, P], None]) -> Callable[..., Non
 
 
 def _as_told(error: CoorddError | UnicodeEncodeError | OSError) -> CoorddError:
-    """Turn an exception about a file, or a word that is not UTF-8, into an error of coordd."""
+    """Convert a file error, or an argument that is not UTF-8, to a coordd error."""
     if isinstance(error, OSError):
         return CoorddError(f"{error.filename} can't be used: {error.strerror}")
     if isinstance(error, CoorddError) and not isinstance(error.__cause__, UnicodeEncodeError):

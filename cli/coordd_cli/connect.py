@@ -1,6 +1,6 @@
-"""Connect a command to the cluster: through the local agent, or directly to servers.
+"""Connect a command to the cluster, through the local agent or directly to servers.
 
-`Link` raises an error of coordd if an answer has not the type that the command expects.
+`Link` raises a coordd error if a reply does not have the expected type.
 """
 
 import os
@@ -37,25 +37,25 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 _ON_THE_WAY = 64
-"""How many writes may wait for their answers at the same time."""
+"""Maximum number of writes in flight."""
 ASK_EACH_SECONDS = 1.5
-"""How long to wait for one server. `coordctl members` must not wait long for those that are
-away."""
+"""Timeout per server, so that unreachable servers don't delay `coordctl members` for long."""
 
 
 class Link:
     """The connection of one command. Raises: ConfigError, TransportError if no agent is reached."""
 
     def __init__(self, resolved: Resolved, *, lasting: bool = False) -> None:
-        """Connect. With `lasting`, an agent that is away is no error, because it may come back."""
+        """Connect. With `lasting`, an unavailable agent is not an error, because it may come
+        back."""
         self._resolved = _reachable(resolved, lasting)
         self.client = _client(self._resolved)
         self.filtered = False
-        """Whether the token could not see everything that was read."""
+        """Whether ACLs filtered any result."""
 
     @property
     def asked(self) -> str:
-        """Return who is asked, as words for a message."""
+        """Describe the peer, for use in a message."""
         if self._resolved.over_http:
             return f"the agent at {self.client.agent}"
         return "the cluster" if self._resolved.direct else f"the agent at {_agent_socket(self._resolved)}"
@@ -85,8 +85,8 @@ class Link:
             raise ConflictError(text) from error
 
     def outcomes(self, commands: Iterable[Command]) -> Iterator[object]:
-        """Write several commands, up to 64 at the same time. Yields for each of them, in order, its
-        result or the error with which the cluster has refused it."""
+        """Pipeline several commands, with up to 64 in flight. Yield each command's result or error,
+        in order."""
         rest = iter(commands)
         while some := list(islice(rest, _ON_THE_WAY)):
             writes = [self.client.start(request_types.write(one)) for one in some]
@@ -113,7 +113,8 @@ class Link:
         return request_types.expect(self.local(body, ReadResult).value, kind)
 
     def local_services(self) -> list[RegisteredService]:
-        """Return the services at the agent. One of version 0.1 does not tell their files."""
+        """Return the agent's services. Agents of version 0.1 don't report their definition
+        files."""
         found = self.local(ListLocalServices(with_owners=True), ReadResult).value
         if isinstance(found, Registered):
             return list(found.services)
@@ -121,8 +122,8 @@ class Link:
         return [RegisteredService(one.service) for entry in entries for one in entry.services]
 
     def ask_servers(self, servers: Sequence[ServerInfo]) -> dict[str, Info]:
-        """Ask all servers at the same time about themselves. Returns the answers by public key;
-        servers that can't be reached are missing."""
+        """Fetch the status of all servers concurrently. Return the replies by public key, omitting
+        unreachable servers."""
         if not servers:
             return {}
         direct = Client(
@@ -148,7 +149,7 @@ def role_of(server: ServerInfo, answers: Mapping[str, Info]) -> str:
 
 
 def version_of(server: ServerInfo, answers: Mapping[str, Info]) -> str:
-    """Return the version of a server, or "" if the server is away or too old to tell."""
+    """Return a server's version, or "" if the server is unreachable or too old to report it."""
     return str(answers[server.public_key].figures.get("version", "")) if server.public_key in answers else ""
 
 
@@ -196,9 +197,9 @@ def _agent_socket(resolved: Resolved) -> Path:
 
 
 def _reachable(resolved: Resolved, lasting: bool) -> Resolved:
-    """Return settings with which the agent or the servers can be reached. A user who may not use
-    the agent's default socket is sent to its HTTP address. Raises: TransportError if there is no
-    agent. The client library would try until the timeout."""
+    """Return settings that reach the agent or the servers. Fall back to HTTP if the user may not
+    use the agent's default socket. Raises: TransportError if there is no agent, where the client
+    library would retry until its timeout."""
     if resolved.direct and not (lasting or resolved.over_http):
         _require_resolved(resolved)
     if resolved.direct or resolved.over_http:
@@ -244,7 +245,8 @@ def _socket_fault(path: Path) -> OSError | None:
 
 
 def _require_http(resolved: Resolved, path: Path) -> None:
-    """Raise TransportError if no agent answers over HTTP, before anybody there gets the token."""
+    """Raise TransportError if no agent answers over HTTP, before the token is sent to whatever
+    listens there."""
     client = _client(resolved)
     try:
         client.ask(replace(request_types.info(""), token="", timeout=ASK_EACH_SECONDS))

@@ -1,4 +1,4 @@
-"""Turn what the cluster has into plain dicts, for `--output json`, watches and templates."""
+"""Convert query results to plain dicts, for `--output json`, watches and templates."""
 
 import base64
 from typing import Any, TypeAlias
@@ -127,8 +127,8 @@ def where_places_are(semaphore: str) -> str:
 
 
 def described_session(session: SessionInfo | None) -> str:
-    """Return who holds a lock that tells nothing of its user, because Consul's clients or an
-    earlier version have taken it."""
+    """Describe a holder that has no user details, because it is a Consul client or an earlier
+    version."""
     if session is None:
         return ""
     return f"{session.name} on {session.node}".strip() if session.node else session.name

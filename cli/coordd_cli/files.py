@@ -1,8 +1,8 @@
-"""Write files that other programs may read at the same time.
+"""Write files atomically, for programs that may read them concurrently.
 
-A new file is written beside the old one and then takes its name, so nobody reads half of it. Some
-files can't be replaced like this, or must not be: devices, pipes, open descriptors such as
-/dev/stdout, and mounted files. These are written in place.
+A temporary file is written next to the target and renamed over it, so readers never see partial
+content. Devices, pipes, open descriptors such as /dev/stdout, and mounted files can't or must not
+be replaced, and are written in place.
 """
 
 import errno
@@ -21,8 +21,8 @@ from coordd.processes.file_access import exists, is_replaceable
 
 _NEW_FILE_MODE = 0o644
 _IN_PLACE = (errno.EBUSY, errno.EXDEV, errno.EACCES, errno.EPERM, errno.EROFS)
-"""Errors of a rename after which the file is written in place: it is mounted, or its folder can't
-be written to."""
+"""Rename errors that cause a fallback to writing in place: the file is mounted, or its directory is
+not writable."""
 
 
 def is_output(path: Path) -> bool:
@@ -34,8 +34,8 @@ def is_output(path: Path) -> bool:
 
 @contextmanager
 def aside_of(path: Path) -> Iterator[Path]:
-    """Make an empty temporary file for `take_place`, which only this user can read. It is in the
-    folder of `path` if possible, and is removed at the end. Raises: OSError."""
+    """Create an empty, private temporary file for `take_place`, next to `path` if possible, and
+    remove it on exit. Raises: OSError."""
     directory, name = None, path.name
     if is_replaceable(path):
         target = path.resolve()  # a symbolic link stays, and what it names is replaced
@@ -101,9 +101,12 @@ def replace_file(path: Path, content: bytes) -> None:
 
 
 def give_to_service(*paths: Path) -> None:
-    """Make a service the owner of files that root has created for it. The group of the folder tells
-    which service that is: /etc/coordd belongs to the group coordd, so a new file in it gets the
-    user coordd. Does nothing for other users than root."""
+    """Transfer files that root created for a service to that service's user. Do nothing unless run
+    as root.
+
+    The directory's group identifies the service: /etc/coordd belongs to the group coordd, so a new
+    file there gets the user coordd.
+    """
     if os.geteuid() != 0:
         return
     for path in paths:

@@ -1,5 +1,4 @@
-"""Write many keys for one command. If the cluster refuses one of them, the others are written all
-the same."""
+"""Write many keys for one command, continuing if the cluster rejects some of them."""
 
 from collections.abc import Collection
 
@@ -15,8 +14,8 @@ _MAX_NAMED = 10
 
 
 def tells_holders(flags: int) -> bool:
-    """Return whether a key with these flags tells who has a lock, who leads, or who has a place of a
-    semaphore. What it told earlier, or elsewhere, would be wrong."""
+    """Return whether a key with these flags records the holders of a lock, election or semaphore.
+    Such a value would be wrong at another time or in another cluster."""
     return flags in (elections.FLAGS, semaphores.FLAGS)
 
 
@@ -40,7 +39,8 @@ def write_keys(link: Link, writes: Collection[KvPut]) -> None:
 
 
 def _command(write: KvPut) -> Command:
-    """Return the command that writes this key. Large values need the one of etcd's clients."""
+    """Return the command that writes this key. Large values need the command used for etcd's
+    API."""
     if len(write.value) <= MAX_VALUE_BYTES:
         return write
     condition = () if write.cas is None else (Compare(write.key, "modify", "=", write.cas),)

@@ -1,4 +1,4 @@
-"""The program coordctl: the options before the command, and the end of the process."""
+"""coordctl's entry point: global options and process exit."""
 
 import codecs
 import errno

@@ -114,14 +114,14 @@ class Renderer:
             self._print_table(None, [[key, value] for key, value in row.items()])
 
     def done(self, sentence: str, **facts: Any) -> None:
-        """Print what a command has done: the sentence for people, the facts as JSON."""
+        """Print a command's outcome: `sentence` as text, or the facts as JSON."""
         if self.json:
             self._print_json(facts)
         else:
             print(visible(sentence))
 
     def note(self, sentence: str, advice: str = "") -> None:
-        """Print a sentence for people, and on a line of its own what to do."""
+        """Print a note for the user, with any advice on a separate line."""
         for line in filter(None, (sentence, advice)):
             print(visible(line), file=sys.stderr)
 

@@ -115,26 +115,28 @@ class CliSettings:
 
 @dataclass(frozen=True)
 class Resolved:
-    """The settings, and for each of them the place that it came from."""
+    """The settings, and the source of each."""
 
     settings: CliSettings
     sources: Mapping[str, str]
-    """The place in words, by setting: "option --timeout", "COORD_SERVERS" or a file's path.
-    Settings with their defaults are missing."""
+    """A description of each setting's source: "option --timeout", "COORD_SERVERS" or a file path.
+    Settings left at their default are absent."""
     ranks: Mapping[str, int]
-    """The place as a number, by setting. The lowest one counts."""
+    """The precedence of each setting's source. The lowest number wins."""
 
     def source(self, key: str) -> str:
         return self.sources.get(key, "default")
 
     @property
     def direct(self) -> bool:
-        """Return whether servers are asked: no stronger place than theirs names the agent."""
+        """Return whether to connect directly to servers: no source with higher precedence names the
+        agent."""
         return bool(self.settings.servers) and self._rank("servers") <= self._rank("agent")
 
     @property
     def over_http(self) -> bool:
-        """Return whether to ask over HTTP: no equal or stronger place names another way."""
+        """Return whether to use HTTP: no source with equal or higher precedence names another
+        transport."""
         return bool(self.settings.http) and self._rank("http") < min(self._rank("agent"), self._rank("servers"))
 
     def with_http(self, address: str) -> "Resolved":
@@ -143,7 +145,8 @@ class Resolved:
         return replace(self, settings=replace(self.settings, http=address), ranks={**self.ranks, "http": 0})
 
     def with_servers(self, servers: Iterable[str], name: str) -> "Resolved":
-        """Return the same settings, but ask these servers, which `name` tells of in errors."""
+        """Return a copy of the settings that uses these servers. Errors cite `name` as their
+        source."""
         settings = replace(self.settings, servers=tuple(servers), datacenter="")
         return replace(
             self, settings=settings, ranks={**self.ranks, "servers": -1}, sources={**self.sources, "servers": name}
@@ -155,7 +158,7 @@ class Resolved:
 
     @property
     def token_source(self) -> str:
-        """Return the stronger of the places that name the token or its file."""
+        """Return the source with the highest precedence that names the token or its file."""
         return self.source("token_file" if self._rank("token_file") < self._rank("token") else "token")
 
     def read_token(self) -> str:
@@ -185,7 +188,8 @@ def default_agent_socket(environ: Mapping[str, str], system: Path = _SYSTEM_SOCK
 
 
 def resolve(options: Mapping[str, Any], environ: Mapping[str, str], user: Path, system: Path) -> Resolved:
-    """Merge the settings of all places, `options` being the command line's. Raises: ConfigError."""
+    """Merge the settings from all sources; `options` come from the command line. Raises:
+    ConfigError."""
     values: dict[str, Any] = {}
     sources: dict[str, str] = {}
     ranks: dict[str, int] = {}
@@ -198,7 +202,7 @@ def resolve(options: Mapping[str, Any], environ: Mapping[str, str], user: Path, 
 
 
 _Place = dict[str, tuple[Any, str]]
-"""By setting: the checked value, and the place in words."""
+"""The validated value and a description of its source, by setting."""
 
 
 def _options(options: Mapping[str, Any]) -> _Place:

@@ -9,7 +9,7 @@ from types import FrameType
 
 
 def exit_on_sigterm() -> None:
-    """Raise SystemExit when SIGTERM arrives, so that a command that is running is ended first."""
+    """Raise SystemExit on SIGTERM, so that a running child command is stopped first."""
     signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
 
 
@@ -18,8 +18,9 @@ class Reload:
 
 
 def reload_on_sighup() -> Reload:
-    """Let SIGHUP set `due` of the result, where it would end the process. A terminal that is closed
-    sends SIGHUP too. Then the process ends, as people expect. Under `nohup` it continues."""
+    """Make SIGHUP set `due` on the result instead of terminating the process. If the signal comes
+    from a closed terminal, the process still exits, as users expect, unless it runs under
+    `nohup`."""
     reload = Reload()
     has_terminal = _has_terminal()
 

@@ -1,1 +1,1 @@
-"""Backups as files: saved, followed, and restored in part."""
+"""Backup files: snapshots, continuous log archiving, and partial restore."""

@@ -1,7 +1,8 @@
-"""Find out which cluster a backup is of.
+"""Identify the cluster that a backup belongs to.
 
-Several clusters may save to one folder, also clusters with the same name. A backup holds the id of
-its cluster. One of an earlier version holds only the name, but the log beside it has the id.
+Several clusters may share a backup directory, even if they have the same name. A backup contains
+its cluster's id. A backup from an earlier version contains only the name, but the log next to it
+has the id.
 """
 
 from collections.abc import Callable
@@ -31,7 +32,7 @@ class Origin(NamedTuple):
 
 
 def cluster_of(backup: Path) -> Origin | None:
-    """Return the cluster that a backup is of, or None if the file can't be read."""
+    """Return the cluster that a backup belongs to, or None if the file can't be read."""
     try:
         with backup.open("rb") as file:
             meta = read_meta(file)
@@ -41,7 +42,8 @@ def cluster_of(backup: Path) -> Origin | None:
 
 
 def group_in(backup: Path, group: str) -> Meta | None:
-    """Return what a backup tells of the archive of a group, or None if it has none or can't be read."""
+    """Return the metadata of a group's archive in a backup, or None if it is missing or
+    unreadable."""
     try:
         with backup.open("rb") as file:
             return meta_of(file, group)
@@ -56,11 +58,11 @@ def asked(link: Link) -> Origin:
 
 
 def of_one_cluster(backups: list[Path], named: str, link: Callable[[], Link]) -> list[Path]:
-    """Return the backups of one cluster, and those that can't be read, which may be of any.
+    """Return the backups of one cluster, plus unreadable backups, which may belong to any cluster.
 
-    `named` is the name or the id of the cluster. If it is empty and the backups are of several
-    clusters, the one that `link` leads to is chosen. Raises: UsageError if several clusters are
-    left, NotFoundError if no backup is of the named one.
+    `named` is the cluster's name or id. If it is empty and the backups belong to several clusters,
+    the cluster that `link` connects to is chosen. Raises: UsageError if the choice is ambiguous,
+    NotFoundError if the named cluster has no backup.
     """
     owners = {backup: cluster_of(backup) for backup in backups}
     found = {owner for owner in owners.values() if owner is not None}

@@ -62,7 +62,7 @@ def save_as(link: Link, file: Path, *, stale: bool = False) -> Meta:
 
 
 def require_directory(directory: Path) -> None:
-    """Raise CoorddError if there is no such folder: it may be a disk that is not mounted."""
+    """Raise CoorddError if the directory is missing: it may be on a disk that is not mounted."""
     if not exists(directory):
         raise CoorddError(
             f"{directory} can't be written: there is no such folder; make it first: install -d -m 700 {directory}"
@@ -70,11 +70,11 @@ def require_directory(directory: Path) -> None:
 
 
 def save_in(link: Link, directory: Path, keep: int = 0, *, stale: bool = False) -> tuple[Path, Meta]:
-    """Save the cluster's state in a folder, in a form that can be rolled forward. If `keep` is not
-    0, only that many backups of this cluster are kept, the newest ones. Raises: CoorddError."""
+    """Save the cluster's state in a directory, in a form that can be rolled forward. Unless `keep`
+    is 0, keep only that many of this cluster's newest backups. Raises: CoorddError."""
 
     def name(meta: Meta) -> Path:
-        """Return a name that is free. Another cluster may have taken the one of this second."""
+        """Return an unused name. Another cluster may have saved a backup in the same second."""
         times = (time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(at)) for at in count(int(time.time())))
         files = (directory / f"state-{at}-{meta.index}.snap" for at in times)
         file = next(file for file in files if not exists(file) and not exists(file.with_suffix(_PARTIAL)))
@@ -89,7 +89,7 @@ def save_in(link: Link, directory: Path, keep: int = 0, *, stale: bool = False) 
 
 
 def kept_in(directory: Path) -> list[Path]:
-    """Return the backups in a folder that `save_in` has made, oldest first."""
+    """Return the backups that `save_in` wrote to a directory, oldest first."""
     return sorted(one for one in directory.iterdir() if _KEPT.fullmatch(one.name))
 
 
@@ -118,8 +118,8 @@ def _archive(stack: ExitStack, file: Path, source: IO[bytes], group: str = "") -
 
 @contextmanager
 def opened_at(call: Call, directory: Path, moment: Moment, cluster: str) -> Iterator[Backup]:
-    """Open the state as it was at a moment, made of a backup in the folder and the logs beside it.
-    `cluster` is the `named` of `of_one_cluster`. Raises: CoorddError."""
+    """Open the state at a point in time, rebuilt from a backup in the directory and its logs.
+    `cluster` is passed to `of_one_cluster` as `named`. Raises: CoorddError."""
     with _told(f"the backups in {directory} can't be read"), ExitStack() as stack:
         every = kept_in(directory)
         own = of_one_cluster(every, cluster, lambda: call.link)

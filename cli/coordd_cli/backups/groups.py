@@ -1,10 +1,10 @@
-"""Save the groups of a cluster together with it, and restore each key to where it lives now.
+"""Back up a cluster together with its Raft groups, and restore each key to its current owner.
 
-    save      one file: the archive of the first cluster, and behind it one of each group
-    restore   every cluster gets the keys that live there now, whichever archive has them
+- Save writes one file: the root cluster's archive, followed by one archive per group.
+- Restore gives each cluster the keys that it owns now, from whichever archive has them.
 
-So a backup also fits if keys have moved since, and a new cluster without groups takes all keys
-itself. A group of which the backup has no key stays as it is.
+A backup therefore stays usable after keys have moved, and a new cluster without groups receives all
+keys. A group that has no key in the backup is left unchanged.
 """
 
 import os
@@ -33,18 +33,18 @@ _ATTEMPTS = 3
 
 
 class Places(NamedTuple):
-    """The groups of the cluster that is asked, and which keys live there."""
+    """The shard map of the contacted cluster: its groups, and the keys that each owns."""
 
     groups: Mapping[str, GroupInfo] = {}
     with_keys: tuple[GroupArchive, ...] = ()
     moving: str = ""
-    """A prefix whose last keys are on their way."""
+    """A prefix whose move is in its final phase."""
     first: str = ""
-    """The name of the first cluster, if a group is asked."""
+    """The name of the root cluster, if the contacted cluster is a group."""
 
 
 def places(link: Link, *, stale: bool = False) -> Places | None:
-    """Ask for the groups. Returns None if the servers are too old to tell."""
+    """Fetch the shard map. Return None if the servers are too old to report it."""
     consistency: Consistency = "stale" if stale else "default"
     ask = request_types.read(ListGroups(), consistency=consistency, timeout=_ANSWER_SECONDS)
     try:
@@ -83,7 +83,8 @@ def missing_groups(meta: Meta) -> list[str]:
 
 
 def homes(groups: tuple[GroupArchive, ...]) -> Callable[[str], str]:
-    """Return the function that says in which group a key lives; "" stands for the first cluster."""
+    """Return a function that maps a key to the group that owns it, or to "" for the root
+    cluster."""
     known = [(prefix, one.name) for one in groups for prefix in one.prefixes]
     return lambda key: next((name for prefix, name in known if key.startswith(prefix)), "")
 
@@ -92,10 +93,12 @@ def homes(groups: tuple[GroupArchive, ...]) -> Callable[[str], str]:
 
 
 def save(link: Link, out: IO[bytes], directory: Path, *, stale: bool = False) -> dict[str, CoorddError]:
-    """Write the archives of a cluster and its groups into a file. Temporary files go into `directory`.
-    Returns why groups are missing, by name. If keys move meanwhile, they could be in none of the
-    archives, so all are written anew. Raises: BusyError if keys go on moving, CoorddError,
-    OSError."""
+    """Write the archives of a cluster and its groups to a file, with temporary files in
+    `directory`. Return why each missing group is missing, by name.
+
+    Keys that move during the save could be absent from every archive, so the save then starts over.
+    Raises: BusyError if keys keep moving, CoorddError, OSError.
+    """
     for _ in range(_ATTEMPTS):
         before = places(link, stale=stale)
         out.seek(0)
@@ -140,11 +143,11 @@ def _save_group(link: Link, group: GroupInfo, first: str, file: IO[bytes]) -> No
 
 
 def restore(link: Link, backup: Backup) -> tuple[Index, list[str]]:
-    """Put the state of a backup into the place of the present one. Returns the index of the first
-    cluster, and the groups of which the backup has no key.
+    """Replace the current state with a backup. Return the root cluster's index, and the groups that
+    have no key in the backup.
 
-    The groups and the past come first, because the token may not be in the backup. Raises: ConflictError if the
-    backup is of another kind of cluster, CoorddError.
+    Groups and history are restored first, because the caller's token may not exist in the backup.
+    Raises: ConflictError if the backup is from another kind of cluster, CoorddError.
     """
     now = places(link) or Places()
     own = asked(link)
@@ -173,14 +176,15 @@ def restore(link: Link, backup: Backup) -> tuple[Index, list[str]]:
 
 
 def _bring_past(link: Link, archive: Archive) -> None:
-    """Bring the timeline and the history's settings into another cluster, if it knows them."""
+    """Restore the timeline and the history settings to another cluster, if it supports them."""
     with suppress(RequestError):
         for command in archive.past():
             link.write(command, Done)
 
 
 def _chunks(backup: Backup, target: str, now: Places) -> Iterator[bytes]:
-    """Yield one cluster's archive, with the keys that live here now, whichever archive has them."""
+    """Yield one cluster's archive with the keys that it owns now, from whichever archive has
+    them."""
     then, present = homes(backup.first.meta.groups), homes(now.with_keys)
     for source, archive in {"": backup.first, **backup.groups}.items():
 

@@ -1,8 +1,8 @@
-"""Write the cluster's log beside the newest backup in a folder, for `coordctl backup follow`.
+"""Archive the Raft log next to the newest backup in a directory, for `coordctl backup follow`.
 
-A backup with the log that follows it can be rolled forward to any later moment. `coordd.backups.log_file`
-says how the files fit together. If the servers have cut their log before it was read, there is a
-gap, and a new backup begins.
+A backup and the log after it allow point-in-time restore; `coordd.backups.log_file` describes the
+files. If the servers compact entries before they are read, the archive has a gap, and a new backup
+is taken.
 """
 
 import time
@@ -25,20 +25,21 @@ from coordd_cli.render import Renderer
 
 _PAUSE_SECONDS = 1.0
 _LOOK_SECONDS = 5.0
-"""How often to ask for new groups."""
+"""How often to poll for new groups."""
 _AGAIN_SECONDS = 30.0
-"""How long a group that can't be reached is left alone."""
+"""How long to wait before retrying an unreachable group."""
 _BETWEEN_SECONDS = 600.0
 """Time between two backups without a log entry, which could otherwise fill the disk."""
 
 
 class LogFollower:
-    """Follows the log of one cluster for one folder. Mutable."""
+    """Archives the log of one cluster to one directory. Mutable."""
 
     def __init__(
         self, link: Link, directory: Path, render: Renderer, first: Link | None = None, group: str = ""
     ) -> None:
-        """For a `group`, `link` leads there, and `first` to the cluster whose backups hold it."""
+        """For a `group`, `link` connects to the group, and `first` to the root cluster, whose
+        backups include it."""
         self._link = link
         self._first = first or link
         self._group = group
@@ -74,8 +75,8 @@ class LogFollower:
         return bool(piece.entries)
 
     def _asked(self) -> Origin:
-        """Return the servers' cluster. With a log in the folder, wait for an answer. Raises:
-        CoorddError."""
+        """Return the identity of the servers' cluster. If the directory has a log, wait for a
+        reply. Raises: CoorddError."""
         while True:
             try:
                 return asked(self._link)
@@ -98,7 +99,7 @@ class LogFollower:
                 yield backup
 
     def _wait(self, reason: str) -> bool:
-        """Tell the user why nothing goes on, once for each reason. Returns False, for `turn`."""
+        """Report why archiving is stalled, once per reason. Return False, for `turn`."""
         if reason != self.trouble:
             self.trouble = reason
             self._render.note(reason)
@@ -117,7 +118,7 @@ class LogFollower:
         return True
 
     def _go_on_beside(self, newest: Path) -> None:
-        """Continue beside the newest backup, once the present log has reached its index."""
+        """Switch to the newest backup, once the current log has reached its index."""
         log = self._log
         if log_of(newest, self._group) != log.path:
             start = _start(newest, log.cluster, self._group)
@@ -125,7 +126,7 @@ class LogFollower:
                 self._log = log.hand_over(log_of(newest, self._group), start)
 
     def _resumed(self) -> BackupLog | None:
-        """Open the newest log in the folder. Returns None if there is none, or if it is damaged."""
+        """Open the newest log in the directory. Return None if it is missing or damaged."""
         backup = next((one for one in self._own_backups() if exists(log_of(one, self._group))), None)
         start = _start(backup, "", self._group) if backup is not None else None
         if backup is None or start is None:
@@ -137,8 +138,8 @@ class LogFollower:
             return None
 
     def _begun(self) -> BackupLog:
-        """Make a new backup and begin a log beside it. The cluster's id is asked for first: if
-        another cluster takes its place in between, the first entries show it."""
+        """Take a new backup and start a log next to it. The cluster id is fetched first, so that
+        the first entries reveal it if another cluster replaces this one in between."""
         self._cluster = asked(self._link)
         backup, _ = save_in(self._first, self._directory)
         start = _start(backup, self._cluster.id, self._group)
@@ -163,7 +164,7 @@ class _Group:
     link: Link
     follower: LogFollower
     again_at: float = 0.0
-    """When it is asked again, after it could not be reached."""
+    """When to retry the group after it was unreachable."""
 
 
 class Followers:
@@ -178,7 +179,7 @@ class Followers:
         self._trouble = ""
 
     def turn(self) -> bool:
-        """Ask each cluster once for new entries. Returns and raises as `LogFollower.turn`."""
+        """Poll each cluster once for new entries. Returns and raises like `LogFollower.turn`."""
         if time.monotonic() >= self._look_at:
             self._look_at = time.monotonic() + self._look()
         news = self._first.turn()
@@ -190,7 +191,8 @@ class Followers:
         return news
 
     def _look(self) -> float:
-        """Follow new groups, and leave ended ones. Returns when to look again, in seconds."""
+        """Start following new groups and drop removed ones. Return the seconds until the next
+        poll."""
         try:
             found = places(self._link)
             if found is None:

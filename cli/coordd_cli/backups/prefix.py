@@ -1,12 +1,11 @@
-"""Restore the keys below one prefix from a backup.
+"""Restore the keys under one prefix from a backup.
 
-Keys that were deleted or changed since the backup get their old values back. Keys that are new
-since then stay, and so does the rest of the state. Each key is written on the condition that it has
-not changed since it was compared, so no change of somebody else is lost.
+Keys that were deleted or changed since the backup get their old values back. Newer keys and the
+rest of the state are kept. Each write is a compare-and-swap, so no concurrent change is lost.
 
-Keys that ended with a process, a session or a lease are left as they are. They would never end.
-So are keys that tell who has a lock, and those that a session holds now: clients find their leader
-by them.
+Ephemeral keys (bound to a process, session or lease) are not restored, because they would never
+expire. Neither are keys that record lock holders or that a session holds now: clients use them to
+find their leader.
 """
 
 from collections.abc import Iterable

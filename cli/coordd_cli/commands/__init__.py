@@ -1,5 +1,5 @@
-"""The commands of coordctl, in a module or folder for each noun.
+"""coordctl's commands, with a module or package for each command group.
 
-The docstring of a function under `@command` is what `--help` prints. The modules import only light
-ones at their top, because `coordctl --help` loads all of them.
+`--help` prints the docstring of a function under `@command`. These modules keep their top-level
+imports cheap, because `coordctl --help` loads all of them.
 """

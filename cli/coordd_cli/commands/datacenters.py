@@ -1,11 +1,11 @@
-"""`coordctl datacenter`: join clusters, so that each can ask the other.
+"""`coordctl datacenter`: join clusters, so that each can forward requests to the other.
 
     dc1$ coordctl datacenter invite --service web > invitation
     dc2$ coordctl datacenter join invitation
 
-The file has the servers of dc1 with their keys, and a secret that is good for one cluster and one
-day. Each side draws the token that its own servers show to the other one, and tells only its hash.
-So the file opens nothing, neither before somebody has joined nor afterwards.
+The invitation lists dc1's servers with their keys, and a secret that is valid for one cluster and
+one day. Each side generates the token that its own servers present to the other, and sends only its
+hash. The invitation therefore grants no access to data, before or after the join.
 """
 
 import hashlib
@@ -57,7 +57,7 @@ T = TypeVar("T")
 app = noun("Join remote datacenters, and show the state of their WAN links.")
 
 _PATIENCE_SECONDS = 30.0
-"""How long `join` waits for the line to the other side."""
+"""How long `join` waits for the WAN link."""
 _PAUSE_SECONDS = 0.3
 _LARGEST_FILE = 64 * 1024
 
@@ -92,8 +92,8 @@ class Invitation(msgspec.Struct, frozen=True):
     expires: int
     """Unix seconds."""
     token: str = ""
-    """The token to show there. If it is the secret, the guest draws another one. Only guests of an
-    earlier version show the secret itself."""
+    """The token to present to the remote cluster. If it equals the secret, the joining cluster
+    generates another; only earlier versions present the secret itself."""
 
     @property
     def lets_draw(self) -> bool:
@@ -187,7 +187,8 @@ def join(
 
 
 def _join_anew(call: Call, invitation: Invitation, joining: JoinDatacenter, own: Servers, *, is_known: bool) -> None:
-    """Let both clusters know each other, with new tokens. If the other side refuses, nothing is left."""
+    """Register the clusters with each other, using new tokens. Roll back if the remote cluster
+    refuses."""
     from coordd.client import request_types  # here, since help must not load it
 
     shown_there = secrets.token_hex(32) if invitation.lets_draw else invitation.token
@@ -254,7 +255,8 @@ def _knows(call: Call, name: str, cluster_id: str) -> bool:
 
 
 def _ask_there(call: Call, name: str, asked: "ClientRequest[T]") -> T:
-    """Ask the other side through the servers here. So it is known that they reach each other."""
+    """Send a request to the remote cluster through the local servers, which proves that they can
+    reach it."""
     from coordd.client import request_types
 
     remote = replace(request_types.remote(name, asked), token="")
@@ -285,7 +287,8 @@ def _offer(services: list[str] | None, prefixes: list[str] | None, written: list
 
 
 def _prepare(call: Call, prefixes: list[str] | None, written: list[str] | None) -> None:
-    """Begin the history of keys if some are offered, for copies. Say so if nothing is limited."""
+    """Enable key history if prefixes are offered, since mirrors need it. Warn if access is
+    unrestricted."""
     if prefixes or written:
         call.link.write(SetHistory(first_use=True), Done)
     with suppress(DeniedError):  # so access control is on

@@ -202,7 +202,7 @@ def _convert(call: Call, found: "Found", address: str, public_key: str) -> "Conv
 
 
 def _read_directory(directory: str) -> str:
-    """Return the texts of all files in a folder, joined. Raises: UsageError."""
+    """Return the concatenated contents of all files in a directory. Raises: UsageError."""
     try:
         files = sorted(one for one in Path(directory).iterdir() if is_file(one)) if directory else []
         return "".join(f"{one.read_text(encoding='ascii').strip()}\n" for one in files).rstrip()

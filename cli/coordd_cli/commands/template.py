@@ -64,7 +64,7 @@ def template(
 
 
 def _about_agent(call: Call, once: bool, metric: str) -> str:
-    """Return one of the agent's figures. Unless `once` is given, wait for the agent."""
+    """Return one of the agent's metrics. Unless `once` is set, wait for the agent."""
     from coordd.messages.client import Info, InfoRequest
 
     pause = growing_pause()
@@ -188,7 +188,7 @@ class _Run:
                 views = Latest(self._call)
 
     def _is_due(self, found: "list[Rendering]") -> bool:
-        """Return whether to render again for another reason than news from the cluster."""
+        """Return whether to render again for a reason other than a change in the cluster."""
         from coordd_cli.watching.templates import has_changed
 
         return self._reload.due or any(map(has_changed, found))
@@ -250,7 +250,7 @@ def _result(views: "Latest", query: "AnyQuery") -> "QueryResult | None":
 
 
 def _hidden_part(views: "Latest", query: "AnyQuery") -> str:
-    """Return what a query asks for, if the token may see nothing of it, or ""."""
+    """Describe a query's subject if ACLs hide all of it; otherwise return ""."""
     from coordd.messages import query as q
     from coordd_cli.watching.latest import hides_all
     from coordd_cli.watching.remote import RemoteQuery

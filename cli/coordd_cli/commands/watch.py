@@ -1,8 +1,8 @@
-"""`coordctl watch`: run a command, or print a line, whenever something in the cluster has changed.
+"""`coordctl watch`: run a command, or print a line, whenever something in the cluster changes.
 
-One command runs at a time. What changes while it runs is told to the next run. A command that fails
-is run again. So the newest state is always acted upon, even if states in between are skipped. With
-`--state` this holds across restarts too, because the file is written after each success.
+One command runs at a time, and changes during a run are passed to the next run. A failed command is
+retried. The newest state is therefore always handled, even if intermediate states are skipped. With
+`--state` this also holds across restarts, because the file is written after each success.
 """
 
 import shutil

@@ -1,6 +1,7 @@
-"""The functions of consul-template that ask the cluster.
+"""The consul-template functions that query the cluster.
 
-They ask by `Ask`, and return an empty result until the answer has arrived (`coordd_cli.watching.templates`).
+They query through `Ask`, and return an empty result until the reply arrives
+(`coordd_cli.watching.templates`).
 """
 
 import re
@@ -29,7 +30,8 @@ _STATES = ("any", "passing", "warning", "critical", "maintenance")
 
 
 def cluster_functions(ask: Ask, about_agent: Callable[[str], str]) -> Mapping[str, Callable[..., Any]]:
-    """Return the functions by name. `about_agent` returns a figure of the agent, such as `node`."""
+    """Return the functions by name. `about_agent` returns a field of the agent's status, such as
+    `node`."""
     cluster = _Cluster(ask, about_agent)
     return {
         "datacenters": cluster.datacenters,
@@ -141,7 +143,7 @@ class _Cluster:
         return self._ask_in(datacenter, q.KvList(path))
 
     def tree(self, prefix: str = "") -> list[Record]:
-        """Return all keys that begin with the prefix, without those that only stand for a folder."""
+        """Return all keys with the prefix, except directory placeholders."""
         path, answer = _place(prefix)[0], self.pairs(prefix)
         return [_pair(one, path) for one in (answer.pairs if answer else ()) if not one.key.endswith("/")]
 

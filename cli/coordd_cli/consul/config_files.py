@@ -1,7 +1,7 @@
-"""Read the files and folders of Consul's agent, in the same order and by the same rules.
+"""Read a Consul agent's configuration files and directories, in Consul's order and by its rules.
 
-In a folder, the files `*.json` and `*.hcl` are read in the order of their names, and folders below
-it are not. If a setting is given twice, the later value counts. Lists are joined.
+In a directory, `*.json` and `*.hcl` files are read in name order, and subdirectories are ignored.
+If a setting is given twice, the last value wins. Lists are concatenated.
 """
 
 import json
@@ -19,7 +19,7 @@ _ENDINGS = (".json", ".hcl")
 _LISTS = ("watches", "segments")
 """Settings that are lists of objects. These are appended and never merged."""
 _FREE = ("node_meta", "tagged_addresses", "service_ttl", "response_headers")
-"""Settings whose keys are the user's own words, and keep their case."""
+"""Settings with user-defined keys, whose case is preserved."""
 
 
 class Instance(NamedTuple):
@@ -70,11 +70,12 @@ class Found(NamedTuple):
     """The settings, by name in lower case."""
     definitions: list[Definitions]
     left_out: list[str]
-    """Sentences that say what was not read."""
+    """Warnings about what was not read."""
 
 
 def read_directories(places: Iterable[Path], encoding: str = "") -> Found:
-    """Read these files and folders, in this encoding if not UTF-8. Raises: ConfigError."""
+    """Read these files and directories, using this encoding for files that are not UTF-8. Raises:
+    ConfigError."""
     found, places = Found({}, [], []), list(places)
     for place in places:
         files, inner = _files(place)
@@ -124,8 +125,8 @@ def _read(file: Path, encoding: str) -> str:
 
 
 def _files(place: Path) -> tuple[list[Path], list[Path]]:
-    """Return the files to read, and the folders below that contain such files but are not read.
-    Raises: ConfigError."""
+    """Return the files to read, and the ignored subdirectories that contain such files. Raises:
+    ConfigError."""
     if not is_directory(place):
         return [place], []
     try:

@@ -19,11 +19,11 @@ _ADDRESSES = re.compile(r"\{\{.*?\}\}|\S+")
 _WORDS = re.compile(r"[\w@%+=:,./ -]+")
 _EMPTY = (None, "")
 _AUTHORITIES = "client-ca.pem"
-"""File for the certificates in Consul's `ca_path`, which is a folder."""
+"""File for the certificates from Consul's `ca_path` directory."""
 
 
 class Remark(NamedTuple):
-    """What becomes of one setting, as a row of the report."""
+    """A row of the report: how one setting was converted."""
 
     part: str
     setting: str
@@ -32,7 +32,7 @@ class Remark(NamedTuple):
 
 
 class Host(NamedTuple):
-    """What must be known of this host beside Consul's settings."""
+    """Facts about this host that the conversion needs in addition to Consul's settings."""
 
     name: str
     find_address: Callable[[str], str]
@@ -43,17 +43,17 @@ class Host(NamedTuple):
     servers: tuple[tuple[str, str], ...] = ()
     """Address and public key of each server that exists already."""
     read_folder: Callable[[str], str] = lambda folder: ""
-    """Returns the texts of all files in a folder, joined, or "" if there are none."""
+    """Returns the concatenated contents of all files in a directory, or "" if there are none."""
 
 
 class Converted(NamedTuple):
-    """The settings for this host, and what has become of Consul's."""
+    """The settings for this host, and the report on Consul's settings."""
 
     agent: dict[str, Any]
     server: dict[str, Any] | None
     """None if this host gets no server."""
     secrets: dict[str, str]
-    """Texts of further files, by name. Most of them hold a token."""
+    """Contents of additional files, by name. Most hold a token."""
     service_token: str
     """Token for services whose definition has none. Empty if that is the agent's own."""
     remarks: list[Remark]
@@ -117,7 +117,7 @@ def _without_server(remark: Remark) -> Remark:
 
 
 def _take(name: str, given: _Given, files: Mapping[str, dict[str, Any]]) -> Iterator[Remark]:
-    """Convert one setting, put it into its file, and yield what has become of it."""
+    """Convert one setting, add it to its file, and yield its report rows."""
     row = setting_for(name)
     if row is None:
         yield Remark(MISSING, name, note="Consul's documentation does not have it")

@@ -28,7 +28,7 @@ from coordd_cli.consul.go_template import (
 from coordd_cli.consul.go_values import Record, Strings, shown
 
 _MAX_STEPS = 1_000_000
-"""Most turns of all loops together, so that no template runs for ever."""
+"""Maximum total number of loop iterations, so that no template runs forever."""
 
 _Scopes = list[dict[str, Any]]
 

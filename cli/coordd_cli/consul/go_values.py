@@ -60,7 +60,7 @@ def _float(value: float) -> str:
 
 
 def printed(*values: Any) -> str:
-    """Join values like Go's `print`: with a blank between two values if neither of them is a text."""
+    """Join values like Go's `print`: with a space between two values if neither is a string."""
     text = "".join(map(shown, values[:1]))
     for before, value in pairwise(values):
         text += shown(value) if isinstance(before, str) or isinstance(value, str) else f" {shown(value)}"

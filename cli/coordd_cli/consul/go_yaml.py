@@ -1,8 +1,8 @@
-"""Write plain data as YAML, like `toYAML` of consul-template. Pure functions.
+"""Serialize plain data as YAML, like consul-template's `toYAML`. Pure functions.
 
-A text is quoted only if it must be. One that could be read as a number, a truth value or nothing
-gets double quotes, and so does one with unprintable characters. Others get single quotes. A text
-with several lines becomes a block.
+A string is quoted only if necessary. It gets double quotes if it could be read as a number, boolean
+or null, or has unprintable characters, and single quotes otherwise. A multi-line string becomes a
+block scalar.
 """
 
 import base64
@@ -79,7 +79,7 @@ def _lines(value: Any, indent: str) -> Iterator[str]:
 
 
 def _folded(lines: Iterator[str], value: Any, indent: str, column: int) -> Iterator[str]:
-    """Break a long text behind the words that reach column 80, beginning at `column`."""
+    """Wrap a long string after the words that reach column 80, starting at `column`."""
     first = next(lines)
     if not isinstance(value, str) or first[0] == "|":
         yield first

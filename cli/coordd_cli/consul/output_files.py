@@ -1,5 +1,5 @@
-"""Write the files of an import, but none over a file that somebody may have changed. Then tell which
-commands to type."""
+"""Write the files of an import, without overwriting files that a user may have edited, and list the
+next commands to run."""
 
 import os
 import pwd
@@ -53,7 +53,7 @@ def _toml(values: Mapping[str, object]) -> str:
 
 
 def make_directory(path: Path) -> None:
-    """Make a folder, unless it exists. Raises: ConfigError."""
+    """Create a directory unless it exists. Raises: ConfigError."""
     try:
         path.mkdir(parents=True, exist_ok=True)
     except OSError as error:
@@ -61,7 +61,8 @@ def make_directory(path: Path) -> None:
 
 
 def write_file(file: NewFile, *, dry_run: bool = False) -> str:
-    """Write a file, unless it exists. Returns what has become of it, as words. Raises: ConfigError."""
+    """Write a file unless it exists, and return a description of the outcome. Raises:
+    ConfigError."""
     try:
         if exists(file.path):
             same = file.path.read_text(encoding="utf-8", errors="replace") == file.content

@@ -1,4 +1,4 @@
-"""Find out, before anything is changed, what would take services out of DNS after the move."""
+"""Predict, before anything is changed, which services would drop out of DNS after the migration."""
 
 import os
 import pwd
@@ -25,7 +25,8 @@ class Risk(NamedTuple):
 
 
 class AgentTokens(NamedTuple):
-    """The tokens by which an agent registers node and services, and their old rights."""
+    """The tokens with which an agent registers its node and services, and their permissions in
+    Consul."""
 
     may_write: Callable[[str, Literal["node", "service"], str], bool | None]
     """Returns whether the token with this secret may write this node or service. None: unknown."""

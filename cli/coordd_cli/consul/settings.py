@@ -1,7 +1,6 @@
-"""List the settings of Consul's agents, what each is called here, and what differs. Pure.
+"""The mapping of Consul's agent settings to coordd's, with the differences. Pure.
 
-`SETTINGS` is the only such list. The conversion of files, its report and the table in
-docs/from-consul.md are made from it.
+`SETTINGS` is the single source for the conversion, its report and the table in docs/from-consul.md.
 """
 
 from collections.abc import Callable, Mapping
@@ -38,7 +37,7 @@ def _same(value: Any) -> Any:
 
 
 def _yes(value: Any) -> bool:
-    """Convert a truth value, which may be a text. Raises: ValueError."""
+    """Convert a boolean, which may be given as a string. Raises: ValueError."""
     if isinstance(value, bool):
         return value
     if str(value).lower() not in ("true", "false"):
@@ -59,7 +58,7 @@ def _list(value: Any) -> list[str]:
 
 
 def _number(value: Any) -> int:
-    """Convert a whole number, which may be a text. Raises: ValueError."""
+    """Convert an integer, which may be given as a string. Raises: ValueError."""
     try:
         return int(value)
     except (TypeError, ValueError):

@@ -139,7 +139,8 @@ _PLAIN = {0xC0: None, 0xC2: False, 0xC3: True}
 
 
 def _value(content: bytes, at: int) -> tuple[Any, int]:
-    """Return the MessagePack value at a position, and its end: msgspec reads only whole texts."""
+    """Return the MessagePack value at an offset, and its end offset. msgspec decodes only complete
+    buffers."""
     first = content[at]
     at += 1
     if first in _PLAIN:

@@ -84,7 +84,7 @@ class OldPermissions:
         return all(authorizer.allows_prefix(one, "", "read") for one in ("key", "node", "service", "query"))
 
     def manager(self, secret: str = "") -> Document | None:
-        """Return a token that may do everything for ever, preferably this one, or None."""
+        """Return a management token that never expires, preferably this one, or None."""
         first = [self._tokens[secret]] if secret in self._tokens else []
         lasting = (one for one in (*first, *self._state.tokens) if not one.get("ExpirationTime"))
         return next((one for one in lasting if self.authorizer(one).allows("acl", "", "write")), None)

@@ -44,9 +44,9 @@ class OldState:
     nodes: list[Document] = field(default_factory=list)
     """Nodes without an agent, with `Services` and `Checks`. Agents register their own."""
     registered: dict[str, str] = field(default_factory=dict)
-    """Names of the services at the agent that was asked, by id. A file does not tell them."""
+    """Names of the contacted agent's services, by id. A snapshot file does not contain them."""
     left: dict[str, int] = field(default_factory=dict)
-    """How many things of each kind are not taken over."""
+    """Number of objects of each kind that are not imported."""
 
 
 class _Consul:

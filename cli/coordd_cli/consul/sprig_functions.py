@@ -35,7 +35,7 @@ def _strings(value: Any) -> list[str]:
 
 
 def _whole(value: Any) -> int:
-    """Convert a value to a whole number, or to 0 if it is none."""
+    """Convert a value to an integer, or to 0 if that fails."""
     with suppress(ValueError, OverflowError):
         if isinstance(value, str):
             return int(value.strip(), 0) if re.fullmatch("[+-]?(0[xXbBoO])?[0-9a-fA-F]+", value) else 0
@@ -44,7 +44,7 @@ def _whole(value: Any) -> int:
 
 
 def _reckoned(work: Callable[[Decimal, Decimal], Decimal], *values: Any) -> float:
-    """Calculate with decimal digits, so that 0.1 + 0.2 is 0.3."""
+    """Calculate in decimal arithmetic, so that 0.1 + 0.2 is 0.3."""
     return float(reduce(work, (Decimal(shown(one)) for one in values)))
 
 
@@ -96,7 +96,8 @@ def _unset(values: dict[str, Any], key: str) -> dict[str, Any]:
 
 
 def merged(into: dict[str, Any], other: Mapping[str, Any], *, override: bool = False) -> dict[str, Any]:
-    """Add to `into`, also in nested maps, what it lacks. `override` replaces its values too."""
+    """Merge missing entries into `into`, recursively. With `override`, also replace existing
+    values."""
     for key, value in other.items():
         own = into.get(key)
         if isinstance(own, dict) and isinstance(value, Mapping):

@@ -1,7 +1,7 @@
-"""Make the commands that bring the state of Consul's servers into this cluster. Pure.
+"""Build the commands that import Consul's state into this cluster. Pure.
 
-Ids, names, secrets and flags stay the same. What this cluster has already needs no command. If both
-clusters have something different under the same id, the old cluster's replaces it.
+Ids, names, secrets and flags are preserved. Objects that are already identical need no command. If
+the clusters have different objects under the same id, Consul's wins.
 """
 
 import json
@@ -46,8 +46,8 @@ class Change(NamedTuple):
 
 
 def changes(kind: str, old: OldState, present: Present) -> Iterator[Change]:
-    """Yield what to do for each thing of one kind. Take the kinds in the order of `KINDS`, because
-    later ones may need earlier ones."""
+    """Yield the change for each object of one kind. Process the kinds in the order of `KINDS`,
+    because later kinds may depend on earlier ones."""
     for name, command, before in KINDS[kind](old, present):
         if before is _SAME:
             yield Change(kind, name, "the same")
@@ -60,7 +60,8 @@ def changes(kind: str, old: OldState, present: Present) -> Iterator[Change]:
 _SAME = object()
 """Marks a thing that is the same in both clusters."""
 _Rows = Iterator[tuple[str, Command | str, object]]
-"""For each thing its name, the command or why there is none, and what is here, or `_SAME`."""
+"""For each object: its name, its command or the reason for having none, and the existing object or
+`_SAME`."""
 
 
 def _keys(old: OldState, present: Present) -> _Rows:

@@ -1,4 +1,4 @@
-"""Write the state of Consul's servers into this cluster, one kind of thing after the other."""
+"""Import Consul's state into this cluster, one kind of object at a time."""
 
 import os
 import time
@@ -45,7 +45,7 @@ from coordd_cli.settings import Resolved, default_agent_socket
 T = TypeVar("T")
 
 _BEGINNING_S, _PAUSE_S = 60.0, 0.1
-"""How long and how often to try: a new cluster takes these commands after a moment."""
+"""Retry timeout and interval: a new cluster accepts these commands only after a moment."""
 
 
 def target(resolved: Resolved, directory: Path) -> Resolved:
@@ -66,7 +66,7 @@ def target(resolved: Resolved, directory: Path) -> Resolved:
 
 
 def transfer(old: OldState, resolved: Resolved, secret: str, *, dry_run: bool) -> Iterator[Change]:
-    """Write the state, and yield what became of each thing. `secret` is Consul's token. Raises:
+    """Write the state, and yield the outcome for each object. `secret` is Consul's token. Raises:
     CoorddError."""
     manager = OldPermissions(old).manager(secret) if old.has_acl else None
     try:

@@ -1,5 +1,5 @@
-"""The cluster of the demo: its folder, its processes on free ports of this host, and functions that
-run coordctl."""
+"""The demo's cluster: its directory, its processes on free local ports, and helpers that run
+coordctl."""
 
 import contextlib
 import json
@@ -56,8 +56,8 @@ class Finished:
 
 @dataclass
 class Stage:
-    """Everything that the steps work with. `close` ends all processes and removes the folder,
-    unless `keep` is set."""
+    """The environment of the steps. Unless `keep` is set, `close` stops all processes and removes
+    the directory."""
 
     report: Report
     keep: bool
@@ -199,7 +199,7 @@ class Stage:
         return helper
 
     def kill(self, host: LocalProgram) -> None:
-        """Kill the process by SIGKILL, so that it can't say good-bye to the cluster."""
+        """Kill the process with SIGKILL, so that it can't leave the cluster gracefully."""
         self.report.command(["kill", "-KILL", str(host.pid)])
         host.kill()
 
@@ -222,7 +222,8 @@ class Stage:
         raise UnmetError(f"did not hold: {'NOT: ' if self.broken else ''}{sentence}")
 
     def close(self) -> dict[str, Any]:
-        """End all processes and remove the folder. If the cluster is kept, return how to reach it."""
+        """Stop all processes and remove the directory. If the cluster is kept, return how to reach
+        it."""
         for process in self.commands:
             process.kill()
             process.communicate()

@@ -39,10 +39,12 @@ def locked_out(directory: Path) -> ConfigError:
 
 
 def begin(server: LocalServer, node: str, datacenter: str, management: str, token: str) -> None:
-    """Switch access control on and make the agent's token, unless the server's folder has one
-    already. `management` is the secret of the first management token; if it is empty, `acl
-    bootstrap` makes that token. `token` is the caller's, for a cluster that has access control
-    already. Raises: CoorddError."""
+    """Enable ACLs and create the agent's token, unless the server's directory already has one.
+    Raises: CoorddError.
+
+    `management` is the secret of the first management token; if it is empty, `acl bootstrap`
+    creates that token. `token` is the caller's, for a cluster that already has ACLs enabled.
+    """
     directory = server.directory
     file = agent_token_file(directory)
     if exists(file):

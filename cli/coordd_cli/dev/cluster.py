@@ -1,8 +1,8 @@
 """Run a server and an agent for `coordctl dev`.
 
-Both are child processes, and end with this process, however it ends. The server founds a cluster of
-its own. Keys and data are in a temporary folder, which is removed at the end. With --data-dir they
-are in that folder, and the next run continues the same cluster.
+Both are child processes that exit with this process, however it exits. The server bootstraps a
+single-node cluster. Keys and data live in a temporary directory that is removed on exit. With
+--data-dir they are kept, and the next run resumes the same cluster.
 """
 
 import shlex
@@ -46,7 +46,7 @@ IN_USE = 4
 
 
 class _EndError(BaseException):
-    """Raised when a signal asks this process to end."""
+    """Raised when a signal requests shutdown."""
 
 
 @dataclass(frozen=True)
@@ -55,7 +55,7 @@ class DevOptions:
     """0: the usual port, or a free one if that is taken."""
     dns_port: int = 0
     data_dir: Path | None = None
-    """None: a temporary folder."""
+    """None: a temporary directory."""
     datacenter: str = "dc1"
     domain: str = "coord"
     acl: bool = False
@@ -76,7 +76,7 @@ class DevOptions:
 
 @dataclass(frozen=True)
 class _Place:
-    """The server and the agent, whose files are in one folder."""
+    """The server and the agent, whose files share a directory."""
 
     folder: Path
     server: LocalServer
@@ -159,7 +159,8 @@ def _check(option: str, text: str, form: Form) -> None:
 
 
 def _place(directory: Path, options: DevOptions) -> _Place:
-    """Choose ports and key. A used folder keeps them, because the cluster's members know them."""
+    """Choose ports and key. An existing directory keeps its own, because they are recorded in the
+    cluster's membership."""
     key_file, known = directory / "server.key", directory / "server.toml"
     if exists(key_file) and exists(known):
         before = read_toml(known)
@@ -195,8 +196,8 @@ def _kept_port(before: Mapping[str, Any], kind: str, wanted: int, file: Path) ->
 
 
 def _node(directory: Path, domain: str) -> str:
-    """Return the name of the agent's node. A folder that was used before keeps it, because its
-    tokens are for that name. With --domain consul it is the host's, as with `consul agent -dev`."""
+    """Return the agent's node name. An existing directory keeps its name, because its tokens refer
+    to it. With --domain consul it is the host name, as with `consul agent -dev`."""
     if exists(known := directory / "agent.toml"):
         return str(read_toml(known)["node"])
     host = socket.gethostname()
@@ -204,8 +205,8 @@ def _node(directory: Path, domain: str) -> str:
 
 
 def _kept(directory: Path, setting: str, otherwise: str) -> str:
-    """Return a setting of the server. A folder that was used before keeps it, because its data
-    contain it."""
+    """Return a server setting. An existing directory keeps its value, because the stored data
+    contains it."""
     known = directory / "server.toml"
     return str(read_toml(known)[setting]) if exists(known) else otherwise
 
@@ -285,7 +286,7 @@ def _announce(render: Renderer, place: _Place, options: DevOptions) -> None:
 
 
 def _stay(running: list[LocalProgram], verbose: bool) -> None:
-    """Wait for a signal. Raises: ProcessError if the server or the agent ends by itself."""
+    """Wait for a signal. Raises: ProcessError if the server or the agent exits unexpectedly."""
     shown = [0] * len(running)
     while True:
         for number, program in enumerate(running):
@@ -299,7 +300,7 @@ def _stay(running: list[LocalProgram], verbose: bool) -> None:
 
 
 def _end(running: list[LocalProgram]) -> None:
-    """End the agent, then the server, which must still listen to the agent's good-bye."""
+    """Stop the agent, then the server, which must still be running when the agent leaves."""
     for program in reversed(running):
         program.stop(timeout=5.0)
 

@@ -27,12 +27,13 @@ if TYPE_CHECKING:
 
 GRACE_SHARE = 0.15
 LONGEST_GRACE_SECONDS = 2.0
-"""The time between SIGTERM and SIGKILL is `GRACE_SHARE` of the TTL, but not longer than this. It
-ends before somebody else can get the lock."""
+"""Upper bound of the grace period between SIGTERM and SIGKILL, which is otherwise `GRACE_SHARE` of
+the TTL. The period ends before another client can acquire the lock."""
 _MIN_RELEASE_SECONDS = 0.5
 _SILENT_SECONDS = 2.0
 _LONGEST_SILENCE_SECONDS = 60.0
-"""The queue is looked at after `_SILENT_SECONDS`, and then after pauses that double up to this."""
+"""The queue is first polled after `_SILENT_SECONDS`, then with exponential backoff up to this
+interval."""
 
 
 class _Interrupted(BaseException):
@@ -103,7 +104,7 @@ def _run_and_release(call: Call, held: "Lock", supervisor: Supervisor, once: str
 
 
 def _give_back(call: Call, held: "Lock") -> None:
-    """Release the lock, and try for no longer than the TTL, after which it is free anyway."""
+    """Release the lock, retrying for at most the TTL, after which it expires anyway."""
     client = call.link.client
     client.timeout = max(_MIN_RELEASE_SECONDS, min(client.timeout, held.left))
     with contextlib.suppress(CoorddError):
@@ -112,7 +113,7 @@ def _give_back(call: Call, held: "Lock") -> None:
 
 @contextlib.contextmanager
 def _explained(call: Call, held: "Lock") -> Iterator[None]:
-    """Tell the user what this host is waiting for: its place in the queue, and who holds the lock."""
+    """Report this host's position in the queue, and the lock's holder."""
     over = threading.Event()
 
     def tell() -> None:
@@ -155,7 +156,8 @@ def _holder(call: Call, lock: LockInfo) -> str:
 
 
 def _end_wait(number: int, frame: FrameType | None) -> None:
-    """Leave the queue and end. Further signals are ignored, so that they can't interrupt it."""
+    """Leave the queue and exit. Further signals are ignored, so that they can't interrupt the
+    cleanup."""
     _ignore_interrupts()
     raise _Interrupted(number)
 

@@ -33,19 +33,19 @@ from coordd_cli.signals import handled
 _PYTHON = (sys.executable, "-I", "-S")
 _WITNESS = Path(__file__).with_name("witness.py")
 _LONGEST_LOOK_AWAY = 0.25
-"""Longest time between two looks at the remaining time, which can shrink at any moment."""
+"""Maximum interval between checks of the remaining time, which can shrink at any moment."""
 _DEADLINE_PRECISION = 0.001
 
 
 @dataclass(frozen=True)
 class Outcome:
-    """How a command has ended: its exit code, which is 128 + number for a signal, and whether it
-    was ended because of its lock."""
+    """A command's exit code (128 + number for a signal), and whether it was killed because of its
+    lock."""
 
     status: int
     lock_lost: bool
     survivors: str
-    """Processes that could not be ended, for a message."""
+    """Processes that could not be killed, for a message."""
     interrupts: frozenset[int]
     """The signals of `guarded.ENDING` that coordctl received while the command ran."""
 

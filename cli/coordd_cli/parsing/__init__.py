@@ -1,1 +1,1 @@
-"""What stands on a command line: nouns, options, values, and help with them."""
+"""Command-line parsing: command groups, options, values, suggestions and completion."""

@@ -99,7 +99,7 @@ def without_verb(call: Call) -> None:
 
 
 def complete(command: click.Command) -> None:
-    """Apply the rules of this module to a command and all commands below it."""
+    """Apply this module's rules to a command and all its subcommands."""
     if isinstance(command, TyperGroup):
         command.suggest_commands = (
             False  # click suggests a similar command by itself, and typer would say the same once more
@@ -116,8 +116,8 @@ def complete(command: click.Command) -> None:
 
 
 def _leave_out_shared(command: click.Command) -> None:
-    """Name the options that all commands have in one place, the help of coordctl itself. Other than
-    hidden ones, the shell still completes them."""
+    """Omit the shared options from a command's help; `coordctl --help` lists them. Unlike hidden
+    options, they are still completed by the shell."""
     for parameter in command.params:
         if isinstance(parameter, click.Option) and parameter.name in SHARED:
             (declared,) = SHARED[parameter.name].__metadata__
@@ -217,7 +217,7 @@ def _with_program_apart(ctx: click.Context, args: list[str]) -> list[str]:
 
 
 def _holds(word: str, name: str) -> bool:
-    """Return whether click has taken a word such as `-http-addr` for short options."""
+    """Return whether click parsed a word such as `-http-addr` as a group of short options."""
     return word[:1] == "-" != word[1:2] and len(name) == 2 and name[1] in word
 
 
@@ -237,7 +237,7 @@ def _words(context: click.Context | None) -> list[str]:
 
 
 def _first_sentence(help: str) -> str:
-    """Return what a command does, without the example that may stand behind it."""
+    """Return the first sentence of a help text, without any trailing example."""
     text, example, _ = " ".join(help.split("\n\n")[0].split()).partition(": coordctl ")
     if example:
         return f"{text}."

@@ -53,9 +53,9 @@ def _complete(find: Callable[[Call, str], Iterable[str]]) -> Complete:
 
 
 def _for_the_line(names: list[str], typed: str) -> list[str]:
-    """Quote names for bash, which puts them into its line as they are: a key may be called
-    `$(reboot)`. It takes only names that begin with what was typed: if that must be quoted, nothing
-    is offered."""
+    """Quote names for bash, which inserts them verbatim: a key may be called `$(reboot)`. Bash
+    accepts only names that start with the typed text, so offer nothing if that text itself needs
+    quoting."""
     if not os.environ.get(COMPLETE, "").startswith("bash"):
         return names
     if typed and shlex.quote(typed) != typed:
@@ -113,6 +113,6 @@ def watchable(incomplete: str) -> list[str]:
 
 
 def watched(context: typer.Context, incomplete: str) -> list[str]:
-    """Return names of the kind that the line has named before, such as `service`."""
+    """Complete names of the kind given earlier on the command line, such as `service`."""
     find = _WATCHED.get(context.params.get("kind") or "")
     return find(context, incomplete) if find else []

@@ -1,5 +1,4 @@
-"""Options of `coordctl acl token` for what a token has beside its policies: roles, identities, and
-an end. They have the same names as in Consul."""
+"""Options of `coordctl acl token` for roles, identities and expiry, named as in Consul."""
 
 import time
 from collections.abc import Sequence
@@ -53,7 +52,7 @@ ExpiresAfter: TypeAlias = Annotated[
 
 
 def end_of(expires_after: int | None) -> int:
-    """Return when the token ends, in nanoseconds since 1970, or 0 for never. Raises: UsageError."""
+    """Return the token's expiry in Unix nanoseconds, or 0 for never. Raises: UsageError."""
     if expires_after == 0:
         raise UsageError("--expires-after 0s: the token would be gone at once")
     return time.time_ns() + expires_after * 10**6 if expires_after else 0
@@ -80,7 +79,7 @@ def role_ids(call: Call, names: Sequence[str]) -> tuple[str, ...]:
 
 
 def in_cells(details: TokenDetails) -> dict[str, object]:
-    """Return a token's roles, identities and end, for the cells of a table."""
+    """Return a token's roles, identities and expiry as table cells."""
     services = [f"service:{one.service}" for one in details.grants.services]
     return {
         "roles": details.role_names,

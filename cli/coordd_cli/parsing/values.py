@@ -84,7 +84,7 @@ def _unreadable(value: str, reason: object) -> typer.BadParameter:
 
 
 def about_file(value: str) -> str:
-    """Return a hint if a faulty text is the name of a file: the @ is missing."""
+    """Return a hint about the missing @ if an invalid argument is the name of a file."""
     with suppress(OSError, ValueError):  # such as a text that is too long for a name
         if is_file(Path(value)):
             return f" (to read the file, write @{value})"

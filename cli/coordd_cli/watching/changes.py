@@ -39,7 +39,7 @@ class Change(msgspec.Struct, frozen=True):
 
 
 class Seen(msgspec.Struct, frozen=True):
-    """What the last action knew. The file of `--state` holds this."""
+    """The state that the last action saw, as stored in the `--state` file."""
 
     index: int = 0
     items: dict[str, str] = {}
@@ -82,7 +82,7 @@ def _node_with_parts(entry: q.CatalogEntry) -> Document:
 
 
 def fingerprints(items: Mapping[str, Document]) -> dict[str, str]:
-    """Return a digest of each item without the output of checks, which may tell the time."""
+    """Return a digest of each item, excluding check output, which may contain timestamps."""
     encode = msgspec.json.encode
     return {
         id_: hashlib.blake2b(encode(_without_output(item)), digest_size=8).hexdigest() for id_, item in items.items()

@@ -24,7 +24,7 @@ _GRACE_SECONDS = 5.0
 
 
 def growing_pause() -> Backoff:
-    """Return the pause between tries of something that fails, which grows from a second to a minute."""
+    """Return the backoff for retries, which grows from a second to a minute."""
     return Backoff(_FIRST_PAUSE_SECONDS, _LONGEST_PAUSE_SECONDS)
 
 

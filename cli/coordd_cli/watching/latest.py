@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from coordd.client.long_poll import LongPoll
 
 _LOOK_SECONDS = 2.0
-"""How often to look whether the agent or a server is still reached, and to call `is_due`."""
+"""How often to check the connection to the agent or server, and to call `is_due`."""
 
 
 def hides_all(view: View) -> bool:
@@ -49,23 +49,23 @@ class Latest:
     """Subscriptions to some queries, and the newest result of each."""
 
     def __init__(self, call: Call, *, lasting: bool = True) -> None:
-        """Connect. The user is told who is away or back, and if the token hides something. With
-        `lasting`, an agent or datacenter that is away is no error, because it may come back."""
+        """Connect, and report disconnects, reconnects and ACL filtering to the user. With
+        `lasting`, an unavailable agent or datacenter is not an error, because it may come back."""
         self._call = call
         self._link = call.lasting_link if lasting else call.link
         self._client = self._link.client
         self._note = call.render.note
         self._lasting = lasting
         self._without_path: set[str] = set()
-        """The datacenters of which the user was told that there is no path to them."""
+        """The datacenters that were already reported as unreachable."""
         self._is_told = not lasting
-        """Whether the user knows what is hidden. A command that ends says so at its end."""
+        """Whether ACL filtering has been reported. A one-shot command reports it on exit."""
         self._reached = True
         self._changed = threading.Condition()
         self._subscribed: dict[AnyQuery, Subscribed | LongPoll] = {}
         self._views: dict[AnyQuery, View] = {}
         self._outdated: set[AnyQuery] = set()
-        """The queries whose last result is kept, because the token has lost rights."""
+        """The queries whose last result is kept because the token has lost permissions."""
         self._error: CoorddError | None = None
         self._news = False
 

@@ -24,7 +24,8 @@ AnyQuery: TypeAlias = Query | RemoteQuery | TopologyQuery
 
 
 def subscribe_there(client: AnyClient, asked: RemoteQuery, callback: Callable[[View | CoorddError], None]) -> LongPoll:
-    """Subscribe there. `callback` also gets each NoPathError; the last result still counts."""
+    """Subscribe in a remote datacenter. `callback` also receives each NoPathError; the last result
+    stays valid."""
     return LongPoll(partial(_read, client, asked), callback, survives_cuts=True)
 
 

@@ -75,7 +75,7 @@ def has_changed(one: Rendering) -> bool:
 
 
 class Template:
-    """A template in Jinja2. Raises: ConfigError if there is none, or a faulty one."""
+    """A Jinja2 template. Raises: ConfigError if it is missing or invalid."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -112,7 +112,7 @@ class ConsulTemplate:
     """A template of consul-template. Raises: ConfigError if it can't be read."""
 
     def __init__(self, path: Path, about_agent: Callable[[str], str]) -> None:
-        """`about_agent` returns one of the agent's figures."""
+        """`about_agent` returns a field of the agent's status."""
         from coordd_cli.consul.go_template import TemplateError, parse
         from coordd_cli.consul.template_functions import require_known
 

@@ -1,6 +1,6 @@
 """`coordctl acl`: tokens and policies.
 
-The secret of a new token is drawn in this process. The cluster only gets its SHA-256.
+A new token's secret is generated in this process. The cluster receives only its SHA-256.
 """
 
 import os
@@ -84,7 +84,7 @@ def bootstrap(call: Call, out: Out = None) -> None:
 
 
 def _allows_by_default(call: Call, secret: str) -> bool:
-    """Return whether `acl default allow` was set before. `secret` is that of a management token."""
+    """Return whether `acl default allow` is in effect. `secret` belongs to a management token."""
     from coordd.client import request_types
 
     wanted = replace(request_types.read(ExplainTokens("anonymous")), token=secret)
@@ -358,7 +358,7 @@ def delete_policy(call: Call, name: PolicyName) -> None:
 
 
 def _draw() -> tuple[str, str]:
-    """Return the accessor and the secret of a new token. Only the secret must be kept secret."""
+    """Generate the accessor and secret of a new token. Only the secret is confidential."""
     import secrets
     import uuid
 

@@ -1,4 +1,4 @@
-"""Make certificates for the HTTPS of agents, and the authority that signs them."""
+"""Create a certificate authority, and certificates for the agents' HTTPS API."""
 
 import ipaddress
 import re
@@ -25,7 +25,7 @@ class Written(NamedTuple):
 
 
 def create_authority(directory: Path, name: str, days: int) -> Written:
-    """Make an authority's certificate and key. Raises: ConfigError, also if they exist already."""
+    """Create a CA certificate and key. Raises: ConfigError, for example if they already exist."""
     key = ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
     builder = _builder(subject, subject, key, days).add_extension(x509.BasicConstraints(ca=True, path_length=0), True)

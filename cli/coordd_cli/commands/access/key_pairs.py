@@ -1,5 +1,5 @@
-"""`coordctl keygen`: make the key pairs by which servers know each other, and the secret that all
-servers of a cluster share."""
+"""`coordctl keygen`: generate the key pairs that authenticate servers, and the shared cluster
+secret."""
 
 from pathlib import Path
 from typing import Annotated

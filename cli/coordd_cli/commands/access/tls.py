@@ -1,5 +1,5 @@
-"""`coordctl tls`: make certificates for the HTTPS of agents. Servers and agents know each other by
-other keys (`coordctl keygen`)."""
+"""`coordctl tls`: create certificates for the agents' HTTPS API. Servers and agents authenticate
+each other with CURVE keys instead (`coordctl keygen`)."""
 
 from pathlib import Path
 from typing import Annotated

@@ -73,7 +73,8 @@ def _pages(read: Callable[[ListTimeline], Timeline], asked: ListTimeline, since:
 
 
 def _in_groups(call: Call, key: str, since: int, limit: int) -> Iterator[Happening]:
-    """Yield the changes of keys since they have moved to groups. Their text tells where they are."""
+    """Yield the changes made to keys after they moved to groups. Each entry's text names the
+    group."""
     from coordd_cli.backups.groups import Places, places
     from coordd_cli.commands.groups.moves import Side
 

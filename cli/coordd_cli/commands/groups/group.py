@@ -1,9 +1,9 @@
-"""`coordctl group`: clusters beside this one on the same servers, each with keys of its own.
+"""`coordctl group`: additional Raft groups on the same servers, each owning a shard of the keys.
 
-    coordctl group add metrics --prefix metrics/    # the keys below metrics/ have their own leader
-    coordctl group merge metrics                    # they come back, and the group ends
+    coordctl group add metrics --prefix metrics/    # the keys under metrics/ get their own leader
+    coordctl group merge metrics                    # they move back, and the group is removed
 
-Each command can be repeated after an interruption, and goes on (`moves.py`).
+Each command resumes if it is rerun after an interruption (`moves.py`).
 """
 
 import secrets
@@ -52,7 +52,7 @@ _HERE = "here"
 
 
 def _document(clusters: "Clusters", group: GroupInfo, back: Sequence[CopyInfo]) -> dict[str, Any]:
-    """Return what `group list` tells of a group. `back` are the copies of the first cluster."""
+    """Return a group's entry in `group list`. `back` holds the root cluster's mirrors."""
     from coordd_cli.commands.groups.moves import how_far
 
     there = clusters.named(group.name)
@@ -146,7 +146,7 @@ def _overlap(one: str, other: str) -> bool:
 
 
 def _free_leader(voters: Sequence[ServerInfo], groups: Iterable[GroupInfo]) -> str:
-    """Return the voter that should lead a new group: the one that leads least."""
+    """Choose the leader of a new group: the voter that leads the fewest groups."""
     preferred = [one.leader for one in groups]
     return min((preferred.count(name := server_name(one.id)) + one.leader, name) for one in voters)[1] if voters else ""
 

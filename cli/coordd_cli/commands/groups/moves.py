@@ -41,21 +41,22 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 GROUPS_LEVEL = AddGroup.introduced
-"""The feature level that has groups."""
+"""The feature level that introduced groups."""
 PATIENCE_SECONDS = 60.0
-"""How long a wait goes on without any progress."""
+"""How long to wait without progress before timing out."""
 _DELETION_SECONDS = 600.0
-"""The same while old keys are deleted, whose number is not known."""
+"""The timeout while old keys are deleted, since their number is unknown."""
 _ANSWER_SECONDS = 5.0
 _PAUSE_SECONDS = 0.2
 _SILENCE_SECONDS = 3.0
-"""After so long, people are told what is waited for."""
+"""How long to wait before reporting what the command is waiting for."""
 _PASSING = (BusyError, NoLeaderError, NoPathError, OutcomeUnknownError, TimedOutError)
-"""Errors after which the same request is sent again. All commands here can be repeated."""
+"""Transient errors, after which a request is retried. All commands here are idempotent."""
 
 
 def wait(call: "Call", missing: Callable[[], str], patience: float | None = None) -> None:
-    """Wait until `missing` returns "". Raises: TimedOutError if it says the same for too long."""
+    """Wait until `missing` returns "". Raises: TimedOutError if its result stays the same for too
+    long."""
     patience = PATIENCE_SECONDS if patience is None else patience
     moved_at = told_at = time.monotonic()
     last = told = trouble = ""
@@ -80,7 +81,7 @@ def wait(call: "Call", missing: Callable[[], str], patience: float | None = None
 
 
 class Side:
-    """The first cluster, or one of its groups, which the first one's servers ask."""
+    """The root cluster, or one of its groups, reached through the root cluster's servers."""
 
     def __init__(self, call: "Call", name: str, *, first: bool) -> None:
         self.name = name
@@ -98,11 +99,11 @@ class Side:
         return request_types.expect(self._patiently(ask), Done)
 
     def servers(self, timeout: float = _ANSWER_SECONDS) -> Servers:
-        """Return the servers. They are asked only once, so this may raise NoPathError."""
+        """Return the servers. The request is not retried, so this may raise NoPathError."""
         return request_types.expect(self.ask(request_types.request(ServersRequest(), timeout)), Servers)
 
     def copies(self) -> tuple[CopyInfo, ...]:
-        """Return all prefixes that this cluster copies. It is asked only once, as for `servers`."""
+        """Return all prefixes that this cluster mirrors. Like `servers`, this does not retry."""
         found = self.ask(request_types.read(ListCopies(), timeout=_ANSWER_SECONDS)).value
         return request_types.expect(found, Copies).copies
 
@@ -111,7 +112,7 @@ class Side:
         return next((one for one in found if one.prefix == prefix), Home(prefix, "", 2))
 
     def copy(self, prefix: str) -> CopyInfo | None:
-        """Return how far this cluster has copied the keys, or None if it does not copy them."""
+        """Return the progress of this cluster's mirror of the prefix, or None if it has none."""
         return next(iter(self.read(ListCopies(prefix), Copies).copies), None)
 
     def _patiently(self, ask: ClientRequest[T]) -> T:
@@ -127,7 +128,8 @@ class Side:
 
 class Clusters:
     def __init__(self, call: "Call") -> None:
-        """Ask for the groups. Raises: ConflictError if a group is asked and not the first cluster."""
+        """Fetch the groups. Raises: ConflictError if connected to a group instead of the root
+        cluster."""
         self._call = call
         own = call.link.request(ServersRequest(), Servers)
         self.first = Side(call, own.cluster_name, first=True)
@@ -152,7 +154,7 @@ class Clusters:
         return self.groups[name]
 
     def move(self, prefix: str, to: str) -> None:
-        """Move the keys, and wait until nothing is left where they were."""
+        """Move the keys, and wait until the previous owner has deleted them."""
         target = self.named(to)
         home = self._settled(prefix)
         self._stop_copying(prefix, home, target)
@@ -163,7 +165,7 @@ class Clusters:
             self._carry(prefix, home, target)
 
     def _settled(self, prefix: str) -> Side:
-        """End a move that an earlier command has begun. Returns where the keys live now."""
+        """Finish a move that an earlier command started. Return the keys' current owner."""
         first = self.first
         known = first.home(prefix)
         if not known.cluster:
@@ -194,12 +196,12 @@ class Clusters:
         self._arrive(prefix, source, target)
 
     def _arrive(self, prefix: str, source: Side, target: Side) -> None:
-        """Wait until the new home is in charge, and the old one empty."""
+        """Wait until the new owner has taken over and the previous owner has deleted its keys."""
         wait(self._call, lambda: _to_take(prefix, source, target))
         wait(self._call, lambda: _to_delete(prefix, source, target), _DELETION_SECONDS)
 
     def _stop_copying(self, prefix: str, home: Side, target: Side) -> None:
-        """End copies that an earlier command has begun, and that lead elsewhere."""
+        """Stop mirrors that an earlier command started for a different target."""
         if home is self.first:
             others = [self.named(name) for name in self.groups if name != target.name]
         else:
@@ -212,7 +214,7 @@ class Clusters:
 
 
 def _groups(call: "Call", own: Servers) -> Groups:
-    """Return the groups and homes. Servers of earlier versions don't answer this."""
+    """Return the groups and the shard map. Servers of earlier versions don't support this query."""
     ask = request_types.read(ListGroups(), timeout=max(_ANSWER_SECONDS, call.settings.timeout_s))
     try:
         return request_types.expect(call.link.client.ask(ask).value, Groups)
@@ -230,7 +232,7 @@ def _groups(call: "Call", own: Servers) -> Groups:
 
 
 class GroupServers(NamedTuple):
-    """The servers of a group, and what those that can be reached tell of themselves, by key."""
+    """A group's servers, and the status of the reachable ones by public key."""
 
     name: str
     servers: tuple[ServerInfo, ...]
@@ -238,7 +240,8 @@ class GroupServers(NamedTuple):
 
 
 def groups_beside(call: "Call", first: Sequence[ServerInfo], answers: Mapping[str, Info]) -> list[GroupServers]:
-    """Return the servers of all groups, or none if no server of the `first` cluster can tell."""
+    """Return the servers of all groups, or nothing if no server of the root cluster can report
+    them."""
     levels = [one.figures.get("feature_level", GROUPS_LEVEL) for one in answers.values()]
     if all(isinstance(level, int) and level < GROUPS_LEVEL for level in levels):
         return []  # servers of earlier versions would not answer
@@ -259,7 +262,7 @@ def groups_beside(call: "Call", first: Sequence[ServerInfo], answers: Mapping[st
 
 
 def servers_of(group: GroupInfo, first: Iterable[ServerInfo]) -> tuple[ServerInfo, ...]:
-    """Return a group's servers with the keys and names of the servers beside them."""
+    """Return a group's servers, with the keys and names of the co-located root servers."""
     names = {one.public_key: server_name(one.id) for one in first}
     return tuple(
         ServerInfo(ServerId(names.get(one.public_key, "")), "", one.address, one.public_key, voter=True, leader=False)
@@ -281,7 +284,7 @@ def _to_copy(prefix: str, source: Side, target: Side) -> str:
 
 
 def how_far(copy: CopyInfo) -> str:
-    """Return words about a copy that is not complete."""
+    """Describe the progress of an incomplete mirror."""
     if copy.trouble:
         return f": {copy.trouble}"
     return f", up to {copy.position.upto}" if copy.position.upto not in ("", copy.prefix) else ""

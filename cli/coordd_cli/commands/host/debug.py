@@ -1,5 +1,5 @@
-"""`coordctl debug`: collect what a bug report needs in one file. It holds figures and versions, but
-no values and no tokens."""
+"""`coordctl debug`: collect an archive for a bug report, with metrics and versions but no values or
+tokens."""
 
 import io
 import json
@@ -76,7 +76,7 @@ def _log(call: Call) -> list[dict[str, Any]]:
 
 
 def _or_reason(ask: Callable[[], Any]) -> Any:
-    """Return the answer, or the error in its place: a report is needed all the same."""
+    """Return the reply, or the error instead, so that a failure does not prevent the report."""
     try:
         return ask()
     except CoorddError as error:

@@ -26,7 +26,7 @@ _DIRECTORY = "etc/coordd"
 _IN_PACKAGE = Path(__file__).parents[2] / "systemd"
 _IN_SOURCE_TREE = Path(__file__).parents[4] / "systemd"
 _BIN = "/usr/local/bin/"
-"""Folder of the programs in the units, which is replaced by that of this installation."""
+"""The binary directory in the units, which is replaced with this installation's."""
 
 
 @command
@@ -62,10 +62,12 @@ def install_units(
 
 
 def _close_files(directory: Path) -> list[Path]:
-    """Take the rights of other users from files in a folder that these users can't enter.
-    `systemd-tmpfiles` is about to open the folder, and then only the mode of each file protects it.
-    The same people as before can read a file afterwards. Returns the files and folders whose rights
-    were changed."""
+    """Remove other users' permissions from files in a directory that those users can't enter.
+    Return the changed paths.
+
+    `systemd-tmpfiles` is about to make the directory accessible, after which only its own mode
+    protects each file. The set of users who can read a file does not change.
+    """
     changed = []
     try:
         around = directory.stat()

@@ -1,4 +1,4 @@
-"""`coordctl sql`: ask a server's files by SQL, on the server's host or in a copy."""
+"""`coordctl sql`: query a server's files, or a copy of them, with SQL."""
 
 import csv
 import re

@@ -22,7 +22,7 @@ _OF_SERVERS = frozenset(
 _OF_AGENTS = frozenset(
     ("servers", "join", "node", "services_dir", "local_socket", "data_dir", "dns", "http", "etcd", "containers")
 )
-"""Settings that tell whose file this is. All other files are definitions of services: somebody may
+"""Settings that identify a file as an agent's. All other files are service definitions: a user may
 have written `[[service]]`, as for Consul."""
 
 
@@ -60,16 +60,16 @@ def validate(
 
 
 def _files(path: Path) -> list[Path]:
-    """Return the files in a folder that belong to a program. If there are none, the folder itself
-    is checked, as one of service definitions. Raises: ConfigError."""
+    """Return the program configuration files in a directory. If it has none, the directory itself
+    is validated as a directory of service definitions. Raises: ConfigError."""
     if not exists(path):
         raise ConfigError(f"{path} does not exist")
     return [path / name for name in _PROGRAMS if exists(path / name)] or [path]
 
 
 def faults_of(file: Path, with_files: bool = True) -> list[str]:
-    """Return what is wrong with a file, in the words of the program that reads it. Each sentence
-    begins with the file's name. Without `with_files`, the files that settings name are not read."""
+    """Return a file's errors, as the program that reads it reports them, each prefixed with the
+    file name. Without `with_files`, files that the settings refer to are not read."""
     try:
         reader = _reader(file)
     except ConfigError as error:

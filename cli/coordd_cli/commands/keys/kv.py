@@ -109,8 +109,8 @@ def delete(
 
 
 def _own_name(call: Call, key: str) -> str:
-    """Return the key without its first slash, because HTTP clients can't reach a key that begins
-    with one. It stays if there are keys in the same folder that begin with it."""
+    """Strip the key's leading slash, because HTTP clients can't address such a key. Keep the slash
+    if sibling keys have one."""
     directory = key[: key.find("/", 1) + 1] or key
     if not key[1:] or not key.startswith("/") or _is_there(call, directory, recurse=True):
         return key
@@ -133,14 +133,15 @@ def _content(call: Call, value: str) -> bytes:
 
 
 def _is_there(call: Call, key: str, recurse: bool) -> bool:
-    """Return whether there is anything to delete, for people: it may change before that is done."""
+    """Return whether there is anything to delete. This is only for the message: it races with the
+    delete."""
     if recurse:
         return bool(call.link.read(KvList(key, keys_only=True, after=""), Keys).keys)
     return bool(call.link.read(KvGet(key), KvPairs).pairs)
 
 
 def _delete_tree(call: Call, prefix: str) -> Done:
-    """Delete all keys with the prefix, in parts, between which other writes take place."""
+    """Delete all keys with the prefix, in batches, so that other writes can interleave."""
     while not (done := call.link.write(KvDeleteTree(prefix, in_parts=True), Done)).ok:
         pass
     return done

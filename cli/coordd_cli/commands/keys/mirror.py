@@ -1,4 +1,4 @@
-"""The commands of `coordctl kv` for keys that another datacenter writes."""
+"""The `coordctl kv` commands for mirrors: prefixes that are replicated from another datacenter."""
 
 import time
 from typing import Annotated

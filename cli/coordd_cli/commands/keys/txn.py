@@ -1,4 +1,4 @@
-"""`coordctl txn`: make several changes together, or none of them."""
+"""`coordctl txn`: apply several changes atomically."""
 
 import re
 import shlex

@@ -76,7 +76,8 @@ def _show(call: Call, name: str, follow: bool) -> None:
 
 
 def _refuse_etcd(call: Call, name: str) -> None:
-    """Raise NotFoundError if a client of etcd leads, which names itself in another key."""
+    """Raise NotFoundError if the leader is an etcd client, which publishes its name under another
+    key."""
     with suppress(DeniedError):
         found = call.link.client.read(ListLocks(name)).value
         if isinstance(found, Locks) and any(lock.holder.startswith(LEASE) for lock in found.locks):

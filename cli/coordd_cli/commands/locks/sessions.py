@@ -1,5 +1,5 @@
-"""`coordctl session`: list and end sessions. A session holds locks and ephemeral keys, which are
-released or deleted with it."""
+"""`coordctl session`: list and destroy sessions. Destroying one releases its locks and deletes its
+ephemeral keys."""
 
 from typing import Annotated
 

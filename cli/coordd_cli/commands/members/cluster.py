@@ -105,8 +105,8 @@ def _server_rows(servers: Iterable[ServerInfo], answers: Mapping[str, Info], gro
 
 
 def _server_state(server: ServerInfo, answers: Mapping[str, Info]) -> str:
-    """Return `alive`, `unreachable` or `data lost`: with an empty data folder, a server answers
-    with another id than the member's. Before the cluster is founded, listed servers have no id."""
+    """Return `alive`, `unreachable` or `data lost`. A server with an empty data directory reports
+    an id that differs from the member's. Before bootstrap, listed servers have no id."""
     if server.public_key not in answers:
         return "unreachable"
     own = answers[server.public_key].figures.get("server", server.id)
@@ -143,7 +143,8 @@ def _agents(call: Call) -> list[dict[str, str]]:
 
 
 def _same_addresses(alive: Iterable[NodeInfo]) -> Iterator[str]:
-    """Yield a sentence for each address that several hosts tell. Others reach only one of them."""
+    """Yield a warning for each address that several hosts advertise, since only one of them is
+    reachable there."""
     from coordd.settings.host_address import is_reachable
 
     by_address: dict[str, list[str]] = {}

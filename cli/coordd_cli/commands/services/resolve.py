@@ -1,4 +1,4 @@
-"""`coordctl resolve`: ask the agent's DNS, by a real DNS packet."""
+"""`coordctl resolve`: send a real DNS query to the agent."""
 
 import contextlib
 from collections.abc import Mapping

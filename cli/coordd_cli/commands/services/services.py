@@ -213,7 +213,7 @@ def _report(call: Call, check: str, status: CheckStatus, note: str) -> None:
 
 
 def _tell(call: Call, sentence: str, id_: str, reply: Ok) -> None:
-    """Print what the agent has done. If the catalog does not know of it yet, say so."""
+    """Print the agent's result, with a note if it has not been synced to the catalog yet."""
     call.render.done(sentence, id=id_, index=reply.index, text=reply.text)
     if reply.text:
         call.render.note(f"the catalog does not know yet: {reply.text}")
