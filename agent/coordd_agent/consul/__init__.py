@@ -1,5 +1,5 @@
-"""The agent's HTTP API, which is Consul's.
+"""The agent's Consul-compatible HTTP API.
 
-`endpoint.py` explains how an endpoint is written, `routes.py` lists them all, and `application.py`
-shows the way of a request through them.
+`endpoint.py` explains how to write an endpoint, `routes.py` lists them all, and `application.py`
+describes how a request is processed.
 """

@@ -1,16 +1,16 @@
-"""Answers HTTP requests: finds the endpoint, calls it and turns its outcome into a reply.
+"""Dispatches HTTP requests: finds the endpoint, calls it and turns its outcome into a reply.
 
-The way of a request:
+A request goes through these steps:
 
-1. `answer` refuses what comes from pages of other sites, over a surplus connection or too
-  often. Only a management token helps against the last two.
-2. If the same read was asked within the last second, its `Plan` answers at once (`plans.py`).
-3. `_route` finds the endpoint in the table of `routes.py`. A path such as `/v1//kv/a` is
-  redirected to the clean one.
-4. `_run` checks the general parameters, the datacenter and the token's rights, and calls the
-  endpoint's function.
-5. `_write` sends the command that the function returned, and `_planned` a simple query. `_finish`
-  ends the others. The result becomes a reply with Consul's headers.
+  1. `answer` rejects cross-origin requests, and requests over the connection or rate limit.
+     Management tokens are exempt from both limits.
+  2. If the same read was requested within the last second, its `Plan` is reused (`plans.py`).
+  3. `_route` finds the endpoint in the table of `routes.py`. A path such as `/v1//kv/a` is
+     redirected to its normalized form.
+  4. `_run` checks the common parameters, the datacenter and the token's permissions, and calls
+     the endpoint's function.
+  5. `_write` sends a command, `_planned` sends a simple query, and `_finish` handles all other
+     outcomes. The result becomes a reply with Consul's headers.
 
 There is no web framework, because the table of endpoints is all the routing that is needed.
 """
@@ -50,15 +50,15 @@ from coordd_agent.requests.datacenters import Datacenter, Datacenters
 from coordd_agent.requests.dispatch import Requests
 
 BODY_OF_NOTHING = 64 * 1024
-"""Limit in bytes for a body that no endpoint wants."""
+"""Body limit in bytes for a request that matches no endpoint."""
 _GZIP = re.compile(r"\bgzip\b(?!\s*;\s*q=0(\.0*)?\s*(,|$))", re.IGNORECASE)
 """Finds `gzip` in `Accept-Encoding`, unless `q=0` rules it out."""
 _TOO_OFTEN = "rate limit exceeded, try again later or against a different server"
 _ABOUT_TOKENS = ("/v1/acl/", "/v1/agent/token/")
-"""Beginnings of paths that are refused without access control: there is nothing to show."""
+"""Path prefixes that are rejected when ACLs are disabled."""
 _FAULTS_WITHOUT_INDEX = tuple(
-    f"/v1/{one}"
-    for one in (
+    f"/v1/{prefix}"
+    for prefix in (
         "event/",
         "health/connect/",
         "health/ingress/",
@@ -70,7 +70,7 @@ _FAULTS_WITHOUT_INDEX = tuple(
         "status/",
     )
 )
-"""Beginnings of paths whose failed reads lack the headers of a read, as in Consul."""
+"""Path prefixes whose failed reads have no query metadata headers, as in Consul."""
 
 
 class Application:
@@ -86,7 +86,7 @@ class Application:
         rates: Rates | None = None,
         datacenters: Datacenters | None = None,
     ) -> None:
-        """`authorizer` returns what a token may do, and raises DeniedError for an unknown one.
+        """`authorizer` returns a token's permissions, and raises DeniedError for an unknown token.
         `default_token` returns the token for requests without one."""
         self._agent = agent
         self._requests = requests
@@ -102,8 +102,8 @@ class Application:
         """The replies `true` and `false`, which most writes get, by value and default ACL policy."""
 
     def answer(self, incoming: Incoming) -> Promised:
-        if fault := self._browsers.fault(incoming.headers):
-            return reply.plain(403, fault)
+        if reason := self._browsers.fault(incoming.headers):
+            return reply.plain(403, reason)
         if incoming.crowded is not None:
             return self._only_management(incoming, incoming.crowded)
         if self._rates.per_second:
@@ -128,23 +128,24 @@ class Application:
         return self._route(incoming)
 
     def _key(self, incoming: Incoming) -> Hashable:
-        """Return all that the reply to a read depends on, besides the cluster's state."""
-        given = incoming.headers.get
-        token = given("x-consul-token") or given("authorization") or self._default_token()
-        about = (
-            given("accept-encoding"),
-            given("cache-control"),
-            given("x-consul-namespace"),
-            given("x-consul-partition"),
+        """Return a cache key of everything that a read's reply depends on, except the cluster's
+        state."""
+        header = incoming.headers.get
+        token = header("x-consul-token") or header("authorization") or self._default_token()
+        varying = (
+            header("accept-encoding"),
+            header("cache-control"),
+            header("x-consul-namespace"),
+            header("x-consul-partition"),
         )
-        return incoming.path, incoming.query, token, *about
+        return incoming.path, incoming.query, token, *varying
 
     def _place(self, incoming: Incoming) -> tuple[str, Route | None]:
         if incoming.place is None:
             path = decode(incoming.path)
             incoming.place = path, self._routes.find(path)
-        place: tuple[str, Route | None] = incoming.place
-        return place
+        match: tuple[str, Route | None] = incoming.place
+        return match
 
     def _route(self, incoming: Incoming) -> Promised:
         try:
@@ -165,8 +166,8 @@ class Application:
         endpoint = route.methods.get(incoming.method)
         if endpoint is not None:
             run = partial(self._run, endpoint, route.arguments(endpoint), path, parameters, incoming, moved)
-            there = self._remote(endpoint, parameters)
-            return self._run_there(there, endpoint, run) if there else run()
+            remote = self._remote(endpoint, parameters)
+            return self._run_there(remote, endpoint, run) if remote else run()
         if incoming.method == "OPTIONS":
             return self._shared(replies.of_answer(route.options or Answer(), {"Allow": route.allow}))
         answer = reply.of_error(HttpError(405, f"method {incoming.method} not allowed"))
@@ -178,7 +179,7 @@ class Application:
         return endpoint.body_limit if endpoint else BODY_OF_NOTHING
 
     def refuse_body(self, incoming: Incoming, size: int) -> Reply:
-        """`size` is what has come or was announced."""
+        """Return the 413 reply. `size` is the number of bytes received or announced."""
         endpoint = self._endpoint(incoming)
         hint = f" See {endpoint.limit_help}." if endpoint and endpoint.limit_help else ""
         limit = self.body_limit(incoming)
@@ -216,8 +217,8 @@ class Application:
                 agent, caller = agent.seen_in(there), caller.at(there)
             if endpoint.reads:
                 caller.options = read_options(parameters, headers.get("cache-control", ""))
-            whose = caller.token, caller, agent
-            request = Request(endpoint.method, path, arguments, parameters, headers, incoming.body, *whose, moved)
+            context = caller.token, caller, agent
+            request = Request(endpoint.method, path, arguments, parameters, headers, incoming.body, *context, moved)
             if parameters or "x-consul-namespace" in headers or "x-consul-partition" in headers:
                 tenancy.check_request(endpoint.path, parameters, headers)
             if endpoint.path.startswith(_ABOUT_TOKENS) and not agent.acl_enabled:
@@ -234,21 +235,22 @@ class Application:
             return self._shared(_fault(endpoint, error))
 
     def _remote(self, endpoint: Endpoint, parameters: Mapping[str, list[str]]) -> str:
-        """Return the other datacenter for which a request is meant, or ""."""
+        """Return the remote datacenter that the request names, or ""."""
         named = parameters.get("datacenter") or parameters.get("dc")
         if not named or named[0] == self._agent.datacenter or not endpoint.goes_remote:
             return ""
         return named[0]
 
     async def _run_there(self, name: str, endpoint: Endpoint, run: Callable[[Datacenter], Promised]) -> Reply:
-        """Answer a request that another datacenter is asked. `run` is `_run` with all but that."""
+        """Forward a request to the datacenter `name`. `run` is `_run` with all other arguments
+        bound."""
         try:
             if self._datacenters is None:
                 raise NoPathError("there is no other datacenter")
-            there = await self._datacenters.find(name)
+            datacenter = await self._datacenters.find(name)
         except Exception as error:
             return self._shared(_fault(endpoint, error))
-        return await settled(run(there))
+        return await settled(run(datacenter))
 
     async def _finish(
         self, endpoint: Endpoint, outcome: Outcome | Awaitable[Outcome], request: Request, incoming: Incoming
@@ -260,8 +262,8 @@ class Application:
                 return await settled(self._write(endpoint, outcome, request))
             if isinstance(outcome, Read):
                 return await self._read(endpoint, outcome, request, incoming)
-            unjudged = endpoint.access.by == "cluster" and not request.cluster.judged and outcome.status < 400
-            invariant(not unjudged, "an endpoint has asked nobody what the caller may do", path=endpoint.path)
+            unauthorized = endpoint.access.by == "cluster" and not request.cluster.judged and outcome.status < 400
+            invariant(not unauthorized, "an endpoint has asked nobody what the caller may do", path=endpoint.path)
             if outcome.filter:
                 fitting = await filtering.of_request(outcome.filter, request, self._plans.aside)
                 slow = filtering.is_slow(request)
@@ -298,7 +300,7 @@ class Application:
         return self._yes_or_no[key]
 
     async def _read(self, endpoint: Endpoint, outcome: Read, request: Request, incoming: Incoming) -> Reply:
-        """Answer a read that waits, may come from the cache, or has a filter."""
+        """Answer a blocking, cached or filtered read."""
         caller = request.cluster
         simple, slow = _is_simple(outcome, caller), filtering.is_slow(request)
         judged, options = caller.judged, caller.options
@@ -306,14 +308,14 @@ class Application:
             keep = await filtering.of_request(outcome.filter, request, self._plans.aside) if outcome.filter else None
             if simple and not slow:
                 return await settled(self._planned(endpoint, outcome, request, incoming, keep))
-            outcome, found = await _read_with_inputs(endpoint, outcome, request)
+            outcome, result = await _read_with_inputs(endpoint, outcome, request)
             show = partial(_shown_or_fault, endpoint, outcome, request, keep)
             if slow:
                 about = (_woken_key(request), *caller.about_cache.items())
-                return self._shared(await self._plans.written_aside(about, found, show))
+                return self._shared(await self._plans.written_aside(about, result, show))
             if options.index and not options.cached and not judged:
-                return self._shared(self._plans.written(_woken_key(request), found, show))
-            return self._shared(show(found))
+                return self._shared(self._plans.written(_woken_key(request), result, show))
+            return self._shared(show(result))
         except Exception as error:
             return self._shared(_fault(endpoint, error, reading=True))
 
@@ -337,7 +339,7 @@ class Application:
 
 
 def _moved(incoming: Incoming, end: bytes = b"") -> Answer:
-    """Return a redirect to the path without empty, `.` and `..` parts, with `end` behind it."""
+    """Return a redirect to the normalized path, with `end` appended."""
     location = clean(incoming.path.decode("latin-1")) + end.decode()
     if incoming.query:
         location += "?" + incoming.query.decode("latin-1")
@@ -349,7 +351,8 @@ def _moved(incoming: Incoming, end: bytes = b"") -> Answer:
 
 
 def _woken_key(request: Request) -> Hashable:
-    """Return all that the reply to a blocking read depends on besides the result: not `index` and `wait`."""
+    """Return a key of everything that a blocking query's reply depends on, except its result.
+    `index` and `wait` are left out."""
     parameters = tuple((name, *values) for name, values in request.parameters.items() if name not in ("index", "wait"))
     return request.path, parameters, request.token, request.headers.get("accept-encoding")
 
@@ -389,7 +392,8 @@ def _shown_or_fault(
 
 
 async def _run_if_allowed(endpoint: Endpoint, request: Request) -> Outcome:
-    """Raises: DeniedError if the token lacks the right that `Endpoint.access` names."""
+    """Authorize the request and run the endpoint. Raises: DeniedError if the token lacks the
+    permission in `Endpoint.access`."""
     endpoint.access.require(await request.cluster.authorizer(), request)
     return await _outcome(endpoint, request)
 
@@ -418,14 +422,14 @@ def _packed(answer: Answer, about: Mapping[str, str], request: Request) -> Reply
 
 
 def _fault(endpoint: Endpoint, error: Exception, *, reading: bool = False) -> Reply:
-    """Return the reply to an error. `reading` says that the error came up during a read of the
-    cluster or after it. Then the reply may have the headers of a read."""
+    """Return the reply for an error. `reading` means that the error occurred during or after a
+    cluster read, so the reply may carry query metadata headers."""
     if isinstance(error, CoorddError):
         reading = reading or endpoint.access.by == "cluster"
         error = from_request_error(error)
     if isinstance(error, HttpError):
-        told = endpoint.method == "GET" and (
+        with_metadata = endpoint.method == "GET" and (
             reading and not endpoint.path.startswith(_FAULTS_WITHOUT_INDEX) if error.read is None else error.read
         )
-        return reply.of_error(error, replies.ABOUT_NO_READ if told else {})
+        return reply.of_error(error, replies.ABOUT_NO_READ if with_metadata else {})
     return reply.of_error(HttpError(500, FAULTS.answer(error).text))

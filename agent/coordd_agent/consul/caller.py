@@ -1,4 +1,5 @@
-"""Asks the cluster for an HTTP request, with the token, consistency and time limit of that request."""
+"""Sends cluster requests on behalf of one HTTP request, with its token, consistency and
+deadline."""
 
 import asyncio
 import random
@@ -23,10 +24,10 @@ from coordd_agent.requests.dispatch import AnyBody, Requests, time_left
 T = TypeVar("T")
 
 REQUEST_S = 10.0
-"""Time limit of a request that does not wait for a change."""
+"""Timeout of a non-blocking request."""
 JITTER = 1 / 16
-"""A blocking read may take longer than `wait` by up to this share, at random. Otherwise clients
-that began together would also come back together."""
+"""The maximum fraction that is randomly added to a blocking query's `wait`, to avoid a thundering
+herd."""
 
 
 class Caller:
@@ -52,11 +53,11 @@ class Caller:
         authorizer: Callable[[str], Awaitable[Authorizer]],
         default: str = "",
     ) -> None:
-        """`shown` is the token in the request, or "". Then it counts as `default`."""
+        """`shown` is the token in the request. If it is "", `default` is used."""
         self.shown = shown
         self.token = shown or default
         self.judged = False
-        """Whether servers or the agent have been asked what the token may do."""
+        """Whether the servers or the agent have been asked to authorize the request."""
         self.inputs: dict[Query, Index] = {}
         """The queries that this request has read so far, with the index of each result."""
         self.options: ReadOptions = DEFAULT_READ
@@ -74,7 +75,7 @@ class Caller:
 
     def at(self, there: Datacenter) -> "Caller":
         """Return the client for another datacenter, where the agent's default token means nothing."""
-        self.judged = True  # the other datacenter does that
+        self.judged = True  # the remote datacenter authorizes it
         caller = Caller(there.requests, self.shown, there.authorizers.of)
         caller.options = self.options
         return caller
@@ -113,18 +114,19 @@ class Caller:
         return msgspec.structs.replace(result, index=max(index, result.index))
 
     async def first_change(self, queries: Iterable[Query]) -> ReadResult:
-        """Return the result of the first query to pass the request's `index`, or of any when `wait` is over."""
+        """Return the result of the first query to pass the request's `index`, or of any query when
+        `wait` expires."""
         reads = [asyncio.ensure_future(self.read_behind(query, self.options.index)) for query in queries]
         try:
             done, _ = await asyncio.wait(reads, return_when=asyncio.FIRST_COMPLETED)
-            return max((one.result() for one in done), key=lambda result: result.index)
+            return max((read.result() for read in done), key=lambda result: result.index)
         finally:
             for one in reads:
                 one.cancel()
             await asyncio.gather(*reads, return_exceptions=True)
 
     async def read_behind(self, query: Query, index: int) -> ReadResult:
-        """Return the result after the next change behind this index, or when `wait` is over."""
+        """Return the result after the first change past `index`, or when `wait` expires."""
         self.judged = True
         options = self.options
         if not self._wait_until:
@@ -153,8 +155,8 @@ class Caller:
         """Apply a command. Servers of an earlier version get it without its newest fields. Raises:
         CoorddError."""
 
-        async def send(one: Command) -> Done | LockGrant:
-            return request_types.written(await self.send(one))
+        async def send(attempt: Command) -> Done | LockGrant:
+            return request_types.written(await self.send(attempt))
 
         return await understood(send, command)
 
@@ -177,10 +179,10 @@ class Caller:
         return await self.requests.ask(body, self.token, time_left(self._deadline), server)
 
     def allow(self, seconds: float) -> None:
-        """Give the rest of the request so many seconds from now on."""
+        """Set the request's deadline to `seconds` from now."""
         self._deadline = time.monotonic() + seconds
 
     async def authorizer(self) -> Authorizer:
-        """Return what the token may do. Raises: DeniedError for a token that does not exist."""
+        """Return the token's permissions. Raises: DeniedError for an unknown token."""
         self.judged = True
         return await self._authorizer(self.token)

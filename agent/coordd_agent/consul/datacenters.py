@@ -1,8 +1,8 @@
-"""/v1/coordd/datacenters: joined datacenters and groups, and the prefixes that are copied, for the
-web page.
+"""/v1/coordd/datacenters: joined datacenters, Raft groups and mirrored prefixes, for the web UI.
 
-Names need no right. The servers show only copies whose prefix the token may read. Why a datacenter
-can't be reached takes operator:read, because that text has addresses of servers.
+Listing names needs no permission. The servers return only mirrors whose prefix the token may read.
+The reason why a datacenter is unreachable requires operator:read, because it contains server
+addresses.
 """
 
 import time

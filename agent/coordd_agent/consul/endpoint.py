@@ -67,14 +67,13 @@ class Answer(msgspec.Struct, Generic[T], frozen=True):
     content_type: str = "application/json"
     headers: Mapping[str, str] = {}
     filter: str = ""
-    """The kind of the body's items if `filter=` applies to them, as in `Read`."""
+    """The item type of the body if `filter=` applies, as in `Read`."""
     tells_read: bool = True
-    """Whether the reply has the headers of the read that it is made from."""
+    """Whether the reply carries the query metadata headers, such as `X-Consul-Index`."""
 
 
 ABSENT = Answer(status=404, content_type="", tells_read=False)
-"""The reply if something does not exist. As with most of Consul's endpoints, it has no headers of a
-read."""
+"""The 404 reply. As with most of Consul's endpoints, it has no query metadata headers."""
 
 
 class Read(msgspec.Struct, Generic[T], frozen=True):
@@ -85,10 +84,11 @@ class Read(msgspec.Struct, Generic[T], frozen=True):
     show: Callable[[Any], T | Answer]
     filter: str = ""
     streamed: bool = False
-    """Whether Consul answers from its event stream if `index` or `cached` is given: a header says
-    so."""
+    """Whether Consul uses its streaming backend when `index` or `cached` is set. A header reports
+    this."""
     waits: bool = True
-    """Whether an `index` makes the read wait for a change. If not, the reply always has index 1, so nobody waits."""
+    """Whether the endpoint supports blocking queries. If not, the reply always has index 1, so no
+    client blocks."""
     fresh: bool = False
     """Whether `cached` is ignored: locks are built on keys and sessions."""
 
@@ -118,9 +118,9 @@ class Request(msgspec.Struct, frozen=True):
     body: bytes
     token: str
     cluster: "Caller"
-    """Asks the cluster with the token, consistency and time limit of this request."""
+    """The cluster client, with this request's token, consistency and deadline."""
     agent: "AboutAgent"
-    """What this host's agent knows and does."""
+    """The local agent's state and operations."""
     moved: Answer | None = None
     """If the path has empty parts: the redirect to the path without them."""
 
@@ -158,14 +158,14 @@ class Request(msgspec.Struct, frozen=True):
 
 
 class Access(msgspec.Struct, frozen=True):
-    """Who may call an endpoint.
+    """How an endpoint is authorized.
 
-    - `by="cluster"`: the endpoint asks the cluster, whose servers judge the caller's token.
-    - `by="agent"`: only this agent judges, so there must be a `resource`.
-    - `by="anybody"`: the endpoint tells nothing that needs a right, and `why` gives the reason.
+    - `by="cluster"`: the endpoint calls the cluster, whose servers authorize the caller's token.
+    - `by="agent"`: only this agent authorizes the request, so `resource` is required.
+    - `by="anybody"`: the endpoint returns nothing that needs a permission, and `why` gives the
+      reason.
 
-    If there is a `resource`, the caller's token needs `verb` on it before the endpoint's function
-    is called.
+    If `resource` is set, the token needs `verb` on it before the endpoint's function is called.
     """
 
     by: Literal["cluster", "agent", "anybody"]
@@ -173,10 +173,10 @@ class Access(msgspec.Struct, frozen=True):
     verb: Literal["read", "write"] = "read"
     why: str = ""
     named: str = ""
-    """The variable part of the path that names the thing, or "" for this agent's node."""
+    """The path variable that names the resource, or "" for this agent's node."""
 
     def require(self, authorizer: Authorizer, request: Request) -> None:
-        """Raises: DeniedError if the caller lacks the right."""
+        """Raises: DeniedError if the caller lacks the permission."""
         name = request.arguments[self.named] if self.named else request.agent.node
         authorizer.require(self.resource, name, self.verb)
 
@@ -217,14 +217,14 @@ class Endpoint(msgspec.Struct, frozen=True):
     takes: Any = None
     """The type of the JSON body, for the OpenAPI document. `run` decodes the body itself."""
     general: bool | None = None
-    """Whether wrong general parameters of reads are refused, such as `index`. None stands for yes
-    if the endpoint reads the cluster."""
+    """Whether the common read parameters, such as `index`, are validated. None means yes if the
+    endpoint reads the cluster."""
 
     about_host: bool = False
     """Whether the answer is about this host, and so never comes from another datacenter."""
     looks_first: bool = False
-    """Whether the function itself finds out if a path with empty parts names something. If not, it
-    returns `Request.moved`."""
+    """Whether the function itself checks if a path with empty segments names something. If the path
+    names nothing, the function returns `Request.moved`."""
 
     @property
     def reads(self) -> bool:
@@ -232,7 +232,7 @@ class Endpoint(msgspec.Struct, frozen=True):
 
     @property
     def goes_remote(self) -> bool:
-        """Return whether another datacenter answers a request that names one. What this agent alone
-        judges is answered here, as with Consul."""
+        """Whether a request that names a remote datacenter is forwarded. Endpoints that only this
+        agent authorizes are answered locally, as in Consul."""
         of_cluster = self.access.by == "cluster" if self.general is None else self.general
         return of_cluster and not self.about_host

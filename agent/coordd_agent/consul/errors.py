@@ -1,5 +1,5 @@
-"""Turns errors of `coordd.errors` into HTTP errors, whose text begins as Consul's does. Where
-Consul says 500, and clients can do something about it, the status is more precise."""
+"""Maps `coordd.errors` to HTTP errors whose messages begin like Consul's. Where Consul returns 500
+for an error that a client can act on, the status is more specific."""
 
 from coordd.errors import (
     BusyError,

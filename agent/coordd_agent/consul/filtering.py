@@ -1,8 +1,8 @@
-"""Applies `filter=`: removes the items that don't fit the expression (`coordd.expressions.filters`) from a
-document.
+"""Applies `filter=`: removes the items that don't match the expression
+(`coordd.expressions.filters`).
 
-Long expressions, and those with patterns, can take long for each item. They run in a thread
-(`Aside`), and fail after a second of processor time.
+Long expressions and regular expressions can be slow for each item. They run in a worker thread
+(`SerialWorker`), and fail after one second of CPU time.
 """
 
 import asyncio
@@ -23,21 +23,19 @@ P = ParamSpec("P")
 T = TypeVar("T")
 _CACHED = 512
 _SHORT = 256
-"""Longest expression, in characters, that the event loop applies itself."""
+"""Length in characters of the longest expression that is evaluated on the event loop."""
 MAX_SECONDS = 1.0
-"""Processor time for one document."""
+"""CPU time limit for one document."""
 
 
 class Aside:
-    """Runs slow work in a thread, one piece after the other. So clients can't use more than one
-    processor with it."""
+    """Runs slow jobs in a thread, one at a time, so that clients can't occupy more than one CPU."""
 
     def __init__(self) -> None:
         self._lock = asyncio.Lock()
 
     async def run(self, work: Callable[P, T], *given: P.args, **named: P.kwargs) -> T:
-        """Return the result of the work, once all earlier work is done. Raises: what the work
-        raises."""
+        """Run `work` after all earlier jobs, and return its result or raise its exception."""
         async with self._lock:
             return await asyncio.to_thread(work, *given, **named)
 
@@ -56,7 +54,7 @@ async def of_request(kind: str, request: Request, aside: Aside) -> Callable[[Jso
 
 
 def compiled(kind: str, expression: str) -> Callable[[Json], Json]:
-    """Return a function that removes the items that don't fit from a document. Raises: HttpError."""
+    """Return a function that removes non-matching items from a document. Raises: HttpError."""
     if not expression:
         return _everything
     if len(expression) > MAX_LENGTH:
@@ -73,7 +71,7 @@ def _everything(document: Json) -> Json:
 
 @lru_cache(_CACHED)
 def _compile(kind: str, expression: str) -> Callable[[Json], Json]:
-    """Raises: InvalidError if the expression is wrong."""
+    """Raises: InvalidError if the expression is invalid."""
     fields, inside = KINDS[kind]
     test = compile_expression(expression, fields)
 
@@ -103,8 +101,7 @@ def _compile(kind: str, expression: str) -> Callable[[Json], Json]:
 class Kind(NamedTuple):
     fields: Mapping[str, Shape]
     inside: str = ""
-    """The name under which the items stand, or "" if the document itself is the list or map of
-    them."""
+    """The field that holds the items, or "" if the document itself is the list or map."""
 
 
 _NOT_ASKED = frozenset(("CreateIndex", "ModifyIndex", "ExposedPort"))
@@ -112,7 +109,7 @@ _LEAVES: Mapping[Any, Shape] = {str: Text, int: Number, bool: Flag, Sequence[str
 
 
 def _fields(document: Any) -> dict[str, Shape]:
-    """Return the fields of a type of `schemas.py`, without those that may have any form."""
+    """Return the fields of a type in `schemas.py`, except free-form ones."""
     kinds = {name: _plain(kind) for name, kind in get_type_hints(document).items() if name not in _NOT_ASKED}
     return {name: _shape(kind) for name, kind in kinds.items() if Any not in (kind, *get_args(kind))}
 

@@ -1,9 +1,8 @@
-"""Metrics of agent and servers (/metrics and /v1/agent/metrics), and service instances as targets
-for Prometheus.
+"""Agent and server metrics (/metrics and /v1/agent/metrics), and Prometheus service discovery.
 
-The metrics are the figures of `coordctl info`, read when somebody asks for them. Names and units
-follow Prometheus: seconds instead of milliseconds, and 0 and 1 for no and yes. Texts become the
-labels of one metric `…_info`.
+The metrics are those of `coordctl info`, collected on each scrape. Names and units follow
+Prometheus conventions: seconds instead of milliseconds, and 0 or 1 for booleans. Strings become
+labels of one `…_info` metric.
 """
 
 import asyncio
@@ -33,21 +32,22 @@ MAX_SERVICES = 10_000
 STREAM_S = 10.0
 """Time between two summaries in a stream, as in Consul."""
 SERVER_S = 1.0
-"""Time for a server to answer. Prometheus gives up after 10 s, and would have no figures of any."""
+"""Timeout for one server. It is well below Prometheus' 10 s, after which the whole scrape would
+fail."""
 
 Metrics = Mapping[str, str | int | float | bool]
 
 
 _ALSO = {"oldest_entry_age_s": ("oldest_entry_age_seconds", 1), "tick_late_ms_max": ("tick_late_max_seconds", 1000)}
-"""Further names of figures, with the number by which they are divided there. Their first name or
-unit is not what Prometheus recommends, and stays for those who use it."""
+"""Additional metric names, each with its divisor. The original name or unit does not follow
+Prometheus conventions, and is kept for compatibility."""
 _NO_LABELS = frozenset(("state_digest",))
-"""Texts that are left out of `…_info`. They change with each write, and each value would begin a
+"""Strings that are left out of `…_info`. They change with each write, and each value would start a
 new time series."""
 
 
 def _gauges(name: str, value: int | float | bool) -> Iterator[tuple[str, float]]:
-    """Return a figure as metrics in base units. A time of -1 ms means "never", and becomes NaN."""
+    """Convert a metric to base units. A time of -1 ms means "never", and becomes NaN."""
     if name.endswith("_ms"):
         yield name.removesuffix("_ms") + "_seconds", value / 1000 if value >= 0 else float("nan")
         return
@@ -67,33 +67,35 @@ def _limit_refusals(prefix: str, metrics: Metrics) -> CounterMetricFamily | None
 
 
 def exposition(prefix: str, sources: Mapping[str, Metrics], label: str = "") -> bytes:
-    """Return figures in Prometheus' text format. `sources` has them by the value of `label`."""
+    """Return metrics in Prometheus' text format. `sources` is keyed by the value of `label`."""
     labels = [label] if label else []
-    found: dict[str, GaugeMetricFamily | CounterMetricFamily] = {}
+    families: dict[str, GaugeMetricFamily | CounterMetricFamily] = {}
     for source, metrics in sources.items():
         own = [source] if label else []
-        for given, value in metrics.items():
-            if isinstance(value, str) or "." in given:  # one for each cached view would be too many
+        for source_name, value in metrics.items():
+            if isinstance(value, str) or "." in source_name:  # one for each cached view would be too many
                 continue
-            kind = CounterMetricFamily if given in COUNTERS else GaugeMetricFamily
-            for name, number in _gauges(given, value):
-                family = found.get(name)
+            kind = CounterMetricFamily if source_name in COUNTERS else GaugeMetricFamily
+            for name, number in _gauges(source_name, value):
+                family = families.get(name)
                 if family is None:
-                    family = found[name] = kind(f"{prefix}_{name}", f"See {given} of coordctl info", labels=labels)
+                    family = families[name] = kind(
+                        f"{prefix}_{name}", f"See {source_name} of coordctl info", labels=labels
+                    )
                 family.add_metric(own, number)
         if refusals := _limit_refusals(prefix, metrics):
-            found[refusals.name] = refusals
+            families[refusals.name] = refusals
         strings = {
             name: value
             for name, value in metrics.items()
             if isinstance(value, str) and "." not in name and name not in _NO_LABELS
         }
-        info = found.setdefault("info", GaugeMetricFamily(f"{prefix}_info", "What figures can't say"))
+        info = families.setdefault("info", GaugeMetricFamily(f"{prefix}_info", "What figures can't say"))
         info.add_sample(f"{prefix}_info", {**dict(zip(labels, own, strict=True)), **strings}, 1.0)
 
     class _Found:
         def collect(self) -> Iterable[Metric]:
-            return found.values()
+            return families.values()
 
     registry = CollectorRegistry(auto_describe=False)
     registry.register(_Found())
@@ -109,9 +111,9 @@ def _metrics(request: Request) -> Answer:
 
 
 def _scrapes(accept: str) -> bool:
-    """Return whether the header `Accept` asks for Prometheus' format, in one of Consul's ways."""
-    for one in accept.lower().split(","):
-        kind, *parameters = (part.strip() for part in one.split(";"))
+    """Return whether the `Accept` header requests Prometheus' format, by Consul's rules."""
+    for media_range in accept.lower().split(","):
+        kind, *parameters = (part.strip() for part in media_range.split(";"))
         if kind == "application/openmetrics-text" or (kind == "text/plain" and parameters[:1] == ["version=0.4.0"]):
             return True
     return False
@@ -155,7 +157,7 @@ async def _servers(request: Request) -> Answer:
 
 
 async def metrics_of_servers(request: Request) -> list[Metrics]:
-    """Return the figures of each server. If one does not answer in time, its only figure is `up`."""
+    """Return each server's metrics. A server that times out reports only `up`."""
 
     async def ask(address: str) -> Metrics:
         try:
@@ -197,26 +199,26 @@ async def _all_services(request: Request) -> list[str]:
 
 
 def _target(entry: HealthEntry, datacenter: str) -> Json:
-    one = entry.service.service
-    address = one.address or entry.node.address
+    definition = entry.service.service
+    address = definition.address or entry.node.address
     host = f"[{address}]" if ":" in address else address
-    return {"targets": [f"{host}:{one.port}"], "labels": dict(_labels(entry, datacenter))}
+    return {"targets": [f"{host}:{definition.port}"], "labels": dict(_labels(entry, datacenter))}
 
 
 def _labels(entry: HealthEntry, datacenter: str) -> Iterator[tuple[str, str]]:
-    one, node = entry.service.service, entry.node
+    definition, node = entry.service.service, entry.node
     yield "__meta_consul_address", node.address
     yield "__meta_consul_dc", datacenter
     yield "__meta_consul_health", status_of(entry.checks)
     yield "__meta_consul_node", node.node
-    yield "__meta_consul_service", one.name
-    yield "__meta_consul_service_address", one.address
-    yield "__meta_consul_service_id", one.id
-    yield "__meta_consul_service_port", str(one.port)
-    yield "__meta_consul_tags", f",{','.join(one.tags)},"
+    yield "__meta_consul_service", definition.name
+    yield "__meta_consul_service_address", definition.address
+    yield "__meta_consul_service_id", definition.id
+    yield "__meta_consul_service_port", str(definition.port)
+    yield "__meta_consul_tags", f",{','.join(definition.tags)},"
     for kind, values in (
         ("metadata", node.meta),
-        ("service_metadata", one.meta),
+        ("service_metadata", definition.meta),
         ("tagged_address", node.tagged_addresses),
         ("service", {name: value for name, value in entry.service.later.items() if isinstance(value, str)}),
     ):
@@ -225,7 +227,7 @@ def _labels(entry: HealthEntry, datacenter: str) -> Iterator[tuple[str, str]]:
 
 
 def _label_name(name: str) -> str:
-    return "".join(one if one.isascii() and one.isalnum() else "_" for one in name)
+    return "".join(char if char.isascii() and char.isalnum() else "_" for char in name)
 
 
 ENDPOINTS = (

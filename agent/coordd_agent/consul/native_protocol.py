@@ -26,7 +26,8 @@ from coordd_agent.httpserver.paths import NATIVE_PATH
 
 LONGEST_S = 900.0
 _BOUND = (Subscribe, Credit, Unsubscribe, Keepalive, AgentBeat)
-"""Requests that can't come over HTTP: they belong to a lasting connection, or to an agent."""
+"""Requests that are not allowed over HTTP, because they need a persistent connection or come only
+from agents."""
 
 
 async def _request(request: Request) -> Answer:

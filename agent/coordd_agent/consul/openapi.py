@@ -38,12 +38,12 @@ _REFERENCE = "#/components/schemas/"
 
 
 def answer_type(endpoint: Endpoint) -> Any:
-    """Return the type of the endpoint's JSON answer, or None if its function does not declare one."""
+    """Return the type of the endpoint's JSON response, or None if its function declares none."""
     run = endpoint.run.func if isinstance(endpoint.run, partial) else endpoint.run
     declared = get_type_hints(run).get("return")
-    for one in (declared, *get_args(declared)):
-        if get_origin(one) in (Read, Write, Answer):
-            return get_args(one)[0]
+    for candidate in (declared, *get_args(declared)):
+        if get_origin(candidate) in (Read, Write, Answer):
+            return get_args(candidate)[0]
     return None
 
 
@@ -76,7 +76,7 @@ def document(endpoints: Iterable[Endpoint], version: str) -> Json:
 
 def _operation(endpoint: Endpoint, answer: Json) -> Json:
     reading = endpoint.method == "GET" and endpoint.reads
-    given = {one.name: one for one in (*(_READING if reading else ()), *_ALL, *endpoint.parameters)}
+    by_name = {one.name: one for one in (*(_READING if reading else ()), *_ALL, *endpoint.parameters)}
     places = [
         {"name": name, "in": "path", "required": True, "schema": _SCHEMAS["string"]}
         for name in _PLACE.findall(endpoint.path)
@@ -88,7 +88,7 @@ def _operation(endpoint: Endpoint, answer: Json) -> Json:
         "operationId": _name(endpoint),
         "summary": endpoint.summary,
         "tags": [endpoint.path.split("/")[2] if endpoint.path.startswith("/v1/") else "other"],
-        "parameters": [*places, *map(_parameter, given.values())],
+        "parameters": [*places, *map(_parameter, by_name.values())],
         "responses": {"200": done, "default": {"$ref": "#/components/responses/Fault"}},
     }
     if endpoint.takes is not None:
@@ -137,7 +137,7 @@ def endpoint_about(others: Iterable[Endpoint]) -> Endpoint:
         return msgspec.Raw(msgspec.json.encode(document((*others, own), version())))
 
     async def answer(request: Request) -> Answer:
-        """Return the document. A thread makes it at the first request, because that takes a moment."""
+        """Return the document. It is slow to build, so the first request builds it in a thread."""
         return Answer(await asyncio.to_thread(made))
 
     own = Endpoint(

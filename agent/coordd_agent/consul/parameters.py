@@ -31,7 +31,8 @@ DEFAULT_READ = ReadOptions()
 
 
 def read_options(parameters: Parameters, cache_control: str = "") -> ReadOptions:
-    """Raises: HttpError for the first wrong parameter, in the order in which Consul checks them."""
+    """Parse the read options. Raises: HttpError for the first invalid parameter, in Consul's
+    order."""
     if not parameters.keys() & _READING:
         if cache_control:
             cache_age(cache_control)
@@ -43,12 +44,13 @@ def read_options(parameters: Parameters, cache_control: str = "") -> ReadOptions
 
 
 def consistency(parameters: Parameters) -> tuple[Consistency, int]:
-    """Return the level, and the greatest age of the state in ms, or 0 for any. Raises: HttpError."""
+    """Return the consistency level and the maximum staleness in ms (0 for unlimited). Raises:
+    HttpError."""
     max_stale = _first(parameters, "max_stale")
     max_stale_s = _duration(parameters, "max_stale", f'Invalid max_stale value "{max_stale}"')
     stale, consistent = "stale" in parameters or max_stale_s > 0, "consistent" in parameters
-    for given, name in ((stale, "stale"), ("cached" in parameters, "cached")):
-        if given and consistent:
+    for is_set, name in ((stale, "stale"), ("cached" in parameters, "cached")):
+        if is_set and consistent:
             raise HttpError(400, f"Cannot specify ?{name} with ?consistent, conflicting semantics.")
     return "stale" if stale else "consistent" if consistent else "default", int(max_stale_s * 1000)
 
@@ -66,10 +68,10 @@ def cache_age(header: str) -> float:
     """Return the greatest age of a cached answer in seconds. Raises: HttpError."""
     max_age_s = math.inf
     for part in header.split(","):
-        name, given, value = part.strip().lower().partition("=")
-        if name == "must-revalidate" and not given:
+        name, equals, value = part.strip().lower().partition("=")
+        if name == "must-revalidate" and not equals:
             max_age_s = 0.0
-        elif name in ("max-age", "stale-if-error") and given:
+        elif name in ("max-age", "stale-if-error") and equals:
             try:
                 seconds = parse_int(value)
             except JsonError as error:

@@ -46,5 +46,6 @@ def about_read(found: ReadResult, consistency: Consistency, token: str) -> dict[
 
 
 def about_permissions(filtered: bool, token: str) -> dict[str, str]:
-    """Tell clients that have shown a token if they may not see all results."""
+    """Return the header that reports ACL-filtered results. Only clients that sent a token get
+    it."""
     return {"X-Consul-Results-Filtered-By-ACLs": "true"} if filtered and token else {}

@@ -1,10 +1,10 @@
-"""The table of all endpoints, and how a path is matched to one of them.
+"""The table of all endpoints, and path matching.
 
-A module of endpoints exports `ENDPOINTS`, and is listed here. In a template such as
-`/v1/kv/{key*}`, each `{…}` stands for one part of the path. The last one stands for the whole rest,
-with slashes, and may be empty. If several templates fit, the one with the most fixed text wins.
+Each endpoint module exports `ENDPOINTS`, and is listed here. In a template such as `/v1/kv/{key*}`,
+each `{…}` matches one path segment. The last one matches the rest of the path, including slashes,
+and may be empty. If several templates match, the one with the most literal text wins.
 
-`ABSENT` names those endpoints of Consul that coordd does not have.
+`ABSENT` lists the Consul endpoints that coordd does not implement.
 """
 
 import re
@@ -61,9 +61,10 @@ class Route(NamedTuple):
     """The variable parts of the path, in the order of the template."""
 
     def takes_unclean(self, method: str) -> bool:
-        """Return whether a path with empty parts is taken as it was sent. Ids may have such parts,
-        and a change must not reach another thing. So only a GET is redirected, as in Consul, unless
-        its function looks for itself (`Endpoint.looks_first`)."""
+        """Return whether a path with empty segments is used as sent. Ids may contain empty
+        segments, and a write must not be redirected to a different object. So only a GET is
+        redirected, as in Consul, unless its function decides for itself
+        (`Endpoint.handles_unclean_path`)."""
         endpoint = self.methods.get(method)
         return endpoint is not None and (method != "GET" or endpoint.looks_first)
 
@@ -85,11 +86,11 @@ def _places(template: str) -> tuple[str, ...]:
 
 
 class _Shape(NamedTuple):
-    """Templates that are equal but for the names of their variable parts."""
+    """Templates that differ only in the names of their variables."""
 
     pattern: re.Pattern[str]
     fixed: int
-    """How much fixed text there is, in characters."""
+    """The number of literal characters."""
     methods: dict[str, Endpoint]
 
 
@@ -132,14 +133,14 @@ class Routes:
         return path + "/" in self._shapes
 
     def _prefixes(self, path: str) -> list[str]:
-        """Return the beginnings of the path that end with a slash, the longest first."""
-        found, at = [], 0
+        """Return the path's prefixes that end with a slash, longest first."""
+        prefixes, at = [], 0
         for _ in range(self._deepest):
             at = path.find("/", at) + 1
             if not at:
                 break
-            found.append(path[:at])
-        return found[::-1]
+            prefixes.append(path[:at])
+        return prefixes[::-1]
 
 
 def _pattern(shape: str) -> re.Pattern[str]:
@@ -180,12 +181,12 @@ ABSENT: dict[str, str] = {
     "/v1/partition": _ENTERPRISE,
     "/v1/peering": _PEERING,
 }
-"""Why an endpoint is missing, as clients are told, by the text with which its path begins."""
+"""The explanation sent to clients for each unimplemented endpoint, by path prefix."""
 
 
 def answer_to_absent(path: str) -> tuple[int, str]:
-    """Return 410 for what Consul had once, else 404, and the text, which is empty if Consul has no
-    such endpoint either."""
+    """Return the status and message for an unimplemented path: 410 if Consul has removed the
+    endpoint, otherwise 404. The message is empty if Consul has no such endpoint either."""
     why = next((why for start, why in ABSENT.items() if path.startswith(start)), "")
     if why == _LEGACY:
         return 410, f"Endpoint {path} for {_LEGACY}."

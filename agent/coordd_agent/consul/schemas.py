@@ -1,4 +1,4 @@
-"""The types of JSON answers, for the functions of endpoints and the OpenAPI document."""
+"""JSON response types, for the endpoint functions and the OpenAPI document."""
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
@@ -31,12 +31,13 @@ T = TypeVar("T")
 
 
 class Document(msgspec.Struct, rename="pascal", omit_defaults=True):
-    """A document that clients both send and get. Answers lack a field that has its default, unless
-    `always` declares it."""
+    """A document used in both requests and responses. Responses omit fields that have their default
+    value, unless they are declared with `always`."""
 
 
 def always(kind: Callable[[], T], name: str | None = None) -> T:
-    """Declare a field that answers always have. In a request it may be missing, and then has the value `kind()`."""
+    """Declare a field that responses always include. In a request it is optional, and defaults to
+    `kind()`."""
     field: T = msgspec.field(default_factory=partial(kind), name=name)  # msgspec takes a plain `tuple` for a default
     return field
 

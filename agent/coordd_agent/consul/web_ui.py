@@ -1,4 +1,4 @@
-"""/ui: the files of the web page, which uses the HTTP API with the visitor's token."""
+"""/ui: the static files of the web UI, which calls the HTTP API with the user's token."""
 
 from collections.abc import Callable, Mapping
 from importlib import resources
@@ -22,7 +22,7 @@ _MADE: dict[str, Callable[[AboutAgent], Json]] = {
 }
 """Documents for every visitor, with or without a token."""
 _HEADERS = {
-    # Load nothing from other sites, run no script that stands in the page itself, and allow no frame around it.
+    # Content Security Policy: no resources from other origins, no inline scripts and no framing.
     "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; "
     "base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
     "Referrer-Policy": "no-referrer",
@@ -35,24 +35,24 @@ def _file(request: Request) -> Answer:
     made = _MADE.get(request.arguments["file"])
     if made is not None and request.agent.page_enabled:
         return Answer(made(request.agent), headers=_HEADERS)
-    found = _FILES.get(request.arguments["file"] or _START)
-    if found is None or not request.agent.page_enabled:
+    asset = _FILES.get(request.arguments["file"] or _START)
+    if asset is None or not request.agent.page_enabled:
         raise HttpError(
             404, "" if request.agent.page_enabled else "the web page is off: set http.ui = true at this agent"
         )
-    content_type, content = found
+    content_type, content = asset
     return Answer(content, content_type=content_type, headers=_HEADERS)
 
 
 def _notices(metrics: Mapping[str, str | int | float | bool]) -> list[str]:
-    """Return warnings. The only one is about the certificate, which everybody can see anyway."""
+    """Return warnings. The only one is about the TLS certificate, which is public anyway."""
     left_ms = metrics.get("certificate_expires_ms")
     notice = warning(float(left_ms) / 1000, now=0.0) if left_ms is not None else ""
     return [notice] if notice else []
 
 
 def _root(request: Request) -> Answer:
-    """Lead to the web page, or show that an agent is here: programs ask for `/` to find that out."""
+    """Redirect to the web UI, or identify the agent: programs probe `/` to detect it."""
     if request.agent.page_enabled:
         return Answer(status=301, content_type="", headers={"Location": "/ui/"})
     return Answer(b"coordd agent", content_type=TEXT)

@@ -35,28 +35,27 @@ from coordd_agent.httpserver.request import Incoming
 _MAX_REASON = 1024
 """Longest reason in a line, in bytes."""
 _UNKNOWN_TOKEN = (UNKNOWN_TOKEN, "ACL token not found", "etcdserver: invalid auth token")
-"""Texts for an unknown token: those of Consul's API, of the servers and of etcd."""
+"""The error messages for an unknown token from Consul's API, the servers and etcd's API."""
 _READING = ("GET", "HEAD", "OPTIONS")
 
 
 @dataclass(frozen=True)
 class Audit:
     write: Callable[[bytes], None]
-    """Takes a line, and must not block."""
+    """Writes one line. It must not block."""
     authorizer: Callable[[str], Awaitable[Authorizer]]
     default_token: Callable[[], str]
     reads: bool
     """Whether reads are logged too."""
 
     async def note(self, token: str, told: dict[str, Any], *, changes: bool) -> None:
-        """Write a line with the fields `told`, unless it is a successful read and reads are not
-        logged."""
+        """Log a request with `fields`. Successful reads are skipped unless `reads` is set."""
         if self.reads or changes or told["outcome"] == "denied":
             self.write(json_line({"accessor": await self._accessor(token, told.get("reason", ""))} | told))
 
     async def _accessor(self, token: str, reason: str) -> str:
-        """Return the accessor id. A token that was just refused is not looked up again, or a flood
-        of wrong ones would reach the servers."""
+        """Return the token's accessor id. A token that was just rejected is not looked up again, so
+        that a flood of invalid tokens does not reach the servers."""
         if reason.startswith(_UNKNOWN_TOKEN):
             return "unknown token"
         try:
@@ -83,10 +82,10 @@ class Audited:
 
     async def _answer(self, incoming: Incoming) -> Reply:
         reply = await settled(self.answers.answer(incoming))
-        told, changes_something = _relayed(incoming, reply) or (_told(reply), incoming.method not in _READING)
+        fields, changes_something = _relayed(incoming, reply) or (_told(reply), incoming.method not in _READING)
         request = f"{incoming.method} {unquote(incoming.path.decode('latin-1'))}"
         about = {"source": incoming.address, "request": request, "status": reply.status}
-        await self.audit.note(incoming.token, about | told, changes=changes_something)
+        await self.audit.note(incoming.token, about | fields, changes=changes_something)
         return reply
 
 
@@ -97,11 +96,11 @@ def _relayed(incoming: Incoming, reply: Reply) -> tuple[dict[str, Any], bool] | 
         return None
     try:
         body = decode_local_request(incoming.body).body
-        came = outcome(decode_reply(_content(reply)).body)
+        result = outcome(decode_reply(_content(reply)).body)
     except TransportError:
         return None
-    asked, about = described_request(body)
-    return {"asked": asked, "about": about, **came}, changes(body)
+    request_type, about = described_request(body)
+    return {"asked": request_type, "about": about, **result}, changes(body)
 
 
 def _told(reply: Reply) -> dict[str, Any]:

@@ -21,8 +21,9 @@ _KEPT = 256
 
 class Browsers:
     def __init__(self, names: Iterable[str], present: Callable[[], frozenset[str]] = frozenset) -> None:
-        """Allow these names, besides IP addresses and names without a dot. `*.lan` stands for all
-        that end with `.lan`. `present` returns further names, which may change."""
+        """Allow `names` in addition to IP addresses and names without a dot. `*.lan` matches every
+        name that ends with `.lan`. `present` returns additional names, which may change at run
+        time."""
         self._names = frozenset(name.lower().rstrip(".") for name in names if name)
         self._present = present
         self._is_ours = lru_cache(maxsize=_KEPT)(self._judge)
@@ -47,4 +48,4 @@ class Browsers:
         if "." not in name or is_ip(name):
             return True
         known = self._names | present
-        return name in known or any(one.startswith("*.") and name.endswith(one[1:]) for one in known)
+        return name in known or any(pattern.startswith("*.") and name.endswith(pattern[1:]) for pattern in known)

@@ -8,7 +8,7 @@ class HttpError(Exception):
 
     def __init__(self, status: int, text: str, *, read: bool | None = None) -> None:
         """`read` says whether the reply has the headers of a read that failed. None stands for yes
-        if the error came up during a read, apart from `_FAULTS_WITHOUT_INDEX`."""
+        if the error came up during a read, apart from `_ERRORS_WITHOUT_INDEX`."""
         super().__init__(text)
         self.status = status
         self.text = text

@@ -27,7 +27,8 @@ def _keep_byte(error: UnicodeError) -> tuple[str, int]:
 
 
 KEEP_BYTES = "coordd_agent.keep_byte"
-"""The error handler for `bytes.decode` that does this. It is for text that may name a key."""
+"""The `bytes.decode` error handler that preserves invalid bytes. Use it for strings that may name a
+key."""
 codecs.register_error(KEEP_BYTES, _keep_byte)
 
 
@@ -80,7 +81,9 @@ def path_of(url: bytes) -> bytes:
 
 
 def with_ascii_line(data: bytes) -> bytes:
-    """Escape the bytes beyond ASCII in the first line of a request: httptools refuses them."""
+    """Percent-encode non-ASCII bytes in the request line, because httptools rejects them."""
     end = data.find(b"\r\n")
     line = data[:end] if end >= 0 else data
-    return data if line.isascii() else _BEYOND_ASCII.sub(lambda one: b"%%%02X" % one[0][0], line) + data[len(line) :]
+    return (
+        data if line.isascii() else _BEYOND_ASCII.sub(lambda match: b"%%%02X" % match[0][0], line) + data[len(line) :]
+    )

@@ -39,33 +39,35 @@ from coordd_agent.limits import Quota
 MAX_HEAD_BYTES = 16 * 1024
 MAX_HEADERS = 100
 HEAD_S = 10.0
-"""Time for the head of a request, from its first byte on."""
+"""Timeout for the request head, counted from its first byte."""
 BODY_S, MIN_BYTES_PER_S = 60.0, 16 * 1024
-"""Time for a body: 60 s, and one more second for each 16 KiB that arrive."""
+"""Timeout for a body: 60 s, plus one second for each 16 KiB received."""
 WRITE_S = 60.0
 """A client that is too slow to read its replies is disconnected after this time."""
 HALF_CLOSED_S = 2.0
-"""Time to answer a client that has closed its sending side. A client that is gone looks the same."""
+"""Time allowed for answering a client that has half-closed the connection. A client that has
+disconnected looks the same."""
 _GO_ON = b"HTTP/1.1 100 Continue\r\n\r\n"
 _ONCE = frozenset({"host", "transfer-encoding"})
-"""Headers that may come only once: of two, a proxy might go by another one than this agent."""
+"""Headers that must not be repeated, because a proxy and this agent might each use a different
+value."""
 MAX_LAST = 1024
-"""Longest request in bytes that is remembered to be recognised."""
+"""Size of the largest request whose parsed form is cached for reuse."""
 MUCH_UNSENT = 64 * 1024
 """Replies that are larger count against `BodyMemory` until the client has read them."""
 PIPELINED_BYTES = 1024
-"""Memory that is counted, besides its head, for a request that waits behind another one. One read
-from a socket can hold thousands."""
+"""Memory charged for a queued pipelined request, in addition to its head. One read from a socket
+can contain thousands of requests."""
 MAX_IGNORED_BYTES = 8 * 1024 * 1024
-"""How much of a refused body is read beyond the limit, and thrown away. Many clients read no reply
-before they have sent everything."""
+"""How many bytes beyond the limit are read and discarded from a rejected body. Many clients do not
+read the reply until they have sent the whole request."""
 
 
 class BodyMemory(Quota):
-    """Limits the memory that all connections together use for request bodies and large replies.
+    """A memory quota for request bodies and large replies, shared by all connections.
 
-    Bodies are counted before anybody has checked the request's token, so only a token that was
-    `accepted` earlier has a share of its own.
+    Bodies are charged before the request is authenticated, so only a token that is already in
+    `accepted` gets its own share.
     """
 
     def __init__(
@@ -79,7 +81,8 @@ class BodyMemory(Quota):
         self._accepted = accepted
 
     def hold(self, incoming: Incoming, size: int) -> Reply | None:
-        """Count `size` more bytes for the request. Returns the refusal if there is no room."""
+        """Charge `size` more bytes to the request. Return an error reply if the quota is
+        exhausted."""
         if not incoming.held:
             incoming.holder = memory_caller(incoming.token, other_host(incoming.address), self._accepted)
         try:
@@ -90,14 +93,14 @@ class BodyMemory(Quota):
         return None
 
     def release(self, incoming: Incoming | None) -> None:
-        """Give back all that is counted for the request. Nothing happens if that was done before."""
+        """Release all memory charged to the request. This is idempotent."""
         if incoming is not None and incoming.held:
             self.leave(incoming.holder, incoming.held)
             incoming.held = 0
 
 
 class Answers(Protocol):
-    """What a connection needs to answer requests. `application.Application` is one."""
+    """The request handler that a connection calls, such as Consul's `Application`."""
 
     def answer(self, incoming: Incoming) -> Promised: ...
 
@@ -116,7 +119,7 @@ class Connection(asyncio.Protocol):
         memory: BodyMemory | None = None,
     ) -> None:
         self.deadline = 0.0
-        """When the server is to call `expire`, by the monotonic clock."""
+        """The monotonic time at which the server must call `expire`."""
         self.address = ""
         self.crowded: Reply | None = None
         """The value of `Incoming.crowded` for all requests of this connection."""
@@ -134,7 +137,7 @@ class Connection(asyncio.Protocol):
         self._plain_head = b""
         """The last head without its `Upgrade` header, to be parsed again. See `_ignore_upgrade`."""
         self._kept_bytes = 0
-        """Bytes of the URL and the headers that are kept of the current head."""
+        """Bytes of URL and headers stored for the current head."""
         self._incoming: Incoming | None = None
         self._unread: Incoming | None = None
         """The last request whose reply the client has not read yet."""
@@ -144,10 +147,10 @@ class Connection(asyncio.Protocol):
         self._parts: list[bytes] = []
         self._size = self._limit = 0
         self._refusal: Reply | None = None
-        """The refusal of the request that is being received, whose rest is thrown away."""
+        """The error reply for the request being received. The rest of that request is discarded."""
         self._half_closed = self._deaf = self._paused = False
-        """`_half_closed`: the client has closed its sending side. `_deaf`: whatever else the client
-        sends is ignored. `_paused`: nothing is read for now."""
+        """`_half_closed`: the client has closed its sending side. `_discarding`: further input is
+        ignored. `_paused`: reading is paused."""
         self._last: tuple[bytes, Incoming] | None = None
         """The last request that came in one piece without a body, with its bytes. Most clients send
         the same bytes again, which then need not be parsed."""
@@ -155,7 +158,8 @@ class Connection(asyncio.Protocol):
         self._answering: Incoming | None = None
         self._task: asyncio.Task[None] | None = None
         self._writable: asyncio.Event | None = None
-        """Exists while the client reads too slowly, and is set when that is over."""
+        """Exists while the write buffer is full (backpressure), and is set once the buffer
+        drains."""
 
     # --- asyncio ------------------------------------------------------------------------------------------------------
 
@@ -170,9 +174,9 @@ class Connection(asyncio.Protocol):
         self._transport = None
         if self._writable is not None:
             self._writable.set()
-        # A request that changes something goes on: half a change would be worse than all of it, or nothing.
-        asked = self._answering
-        if self._task is not None and asked is not None and (asked.method == "GET" or asked.ends_with_client):
+        # A write is not cancelled, because that could leave it half applied.
+        request = self._answering
+        if self._task is not None and request is not None and (request.method == "GET" or request.ends_with_client):
             self._task.cancel()
         for incoming in (*self._ready, self._incoming, self._unread):
             self._memory.release(incoming)
@@ -185,7 +189,7 @@ class Connection(asyncio.Protocol):
         alone = self._between and self._answering is None and not self._ready
         if alone and self._last is not None and data == self._last[0]:
             incoming = copy(self._last[1])
-            incoming.held = 0  # what is counted for the earlier one is given back with that
+            incoming.held = 0  # the earlier request releases its own memory
             self._ready.append(incoming)
             self._answer_next()
             return
@@ -205,8 +209,8 @@ class Connection(asyncio.Protocol):
 
     def eof_received(self) -> bool:
         """Return whether the connection stays open for the reply under way. A TLS connection can't."""
-        asked, transport = self._answering, self._transport
-        if asked is None or asked.ends_with_client or transport is None or transport.get_extra_info("sslcontext"):
+        request, transport = self._answering, self._transport
+        if request is None or request.ends_with_client or transport is None or transport.get_extra_info("sslcontext"):
             return False
         self._half_closed = True
         self.deadline = time.monotonic() + HALF_CLOSED_S
@@ -237,7 +241,7 @@ class Connection(asyncio.Protocol):
                     if self._ready:
                         self._ready[-1].keep_alive = False
                     return
-                # After `Connection: close` the old parser takes nothing more.
+                # After `Connection: close` the old parser accepts no more data.
                 self._parser = httptools.HttpRequestParser(self)
                 data = self._plain_head + data[stop.args[0] :]
                 self._plain_head = b""
@@ -401,7 +405,7 @@ class Connection(asyncio.Protocol):
     def _write(self, reply: Reply, incoming: Incoming) -> None:
         if isinstance(reply.body, bytes) and len(reply.body) > MUCH_UNSENT:
             reply = self._memory.hold(incoming, len(reply.body)) or reply
-        # A client of HTTP/1.0 waits until the connection ends, unless it is told that the connection stays open.
+        # An HTTP/1.0 client waits for the connection to close unless the reply says keep-alive.
         connection = "close" if not incoming.keep_alive else "" if incoming.chunked else "keep-alive"
         self._send(reply.packed(connection=connection, body=incoming.method != "HEAD"))
         if not incoming.keep_alive:
@@ -435,8 +439,8 @@ class Connection(asyncio.Protocol):
             if self._answering is None and not self._ready:
                 self.close()
             return
-        # Reading goes on while a request is answered, or nobody would notice that the client disconnects. It pauses once
-        # another request waits.
+        # Keep reading while a request is being answered, to detect a disconnect. Pause once another
+        # request is queued.
         if self._paused != bool(self._ready):
             self._paused = not self._paused
             (transport.pause_reading if self._paused else transport.resume_reading)()
@@ -455,7 +459,8 @@ class Connection(asyncio.Protocol):
     # --- the end ------------------------------------------------------------------------------------------------------
 
     def expire(self) -> None:
-        """End the connection after its deadline. A client that has begun a request is told so."""
+        """Close the connection after its deadline. A client with an incomplete request gets a
+        408."""
         if self._writable is not None or (self._transport is not None and self._transport.is_closing()):
             self.abort()
         elif not self._half_closed and (not self._between or self._head_bytes):
@@ -467,8 +472,8 @@ class Connection(asyncio.Protocol):
             self.close()
 
     def close(self) -> None:
-        """Close the connection once all replies are sent. Requests that wait are dropped: the
-        client was told that the connection ends, and may have sent them elsewhere."""
+        """Close the connection once all replies are sent. Queued requests are dropped: the client
+        has been notified of the close, and may have retried them on another connection."""
         self.deadline = time.monotonic() + WRITE_S
         self._deaf = True
         while self._ready:
@@ -483,12 +488,12 @@ class Connection(asyncio.Protocol):
             self._transport.abort()
 
     def refuse(self, reply: Reply) -> None:
-        """Send this reply and close the connection, whatever the client asks for."""
+        """Send this reply and close the connection, regardless of the request."""
         self._refuse(reply)
         self._answer_next()
 
     def _refuse(self, reply: Reply) -> None:
-        """Put a refusal into the queue, after which the connection is closed."""
+        """Queue an error reply, after which the connection is closed."""
         if not self._deaf:
             self._deaf = True
             self._memory.release(self._incoming)

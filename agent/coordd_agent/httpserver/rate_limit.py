@@ -13,7 +13,8 @@ from coordd_agent.limits import record_refusal
 
 BURST_S = 2.0
 MAX_BUCKETS = 8_192
-"""The least recently used buckets go first, and are full if they are needed again."""
+"""The least recently used buckets are evicted first. An evicted bucket starts full when it is
+needed again."""
 
 
 def other_host(address: str) -> str:
@@ -25,7 +26,7 @@ class Rates:
     def __init__(
         self, per_second: int, unbounded: Callable[[str], bool], clock: Callable[[], float] = time.monotonic
     ) -> None:
-        """Allow so many requests per second, or any number if it is 0. `unbounded` returns whether
+        """Allow `per_second` requests per second; 0 disables the limit. `unbounded` returns whether
         a token is known to be a management token."""
         self.per_second = per_second
         self._unbounded = unbounded

@@ -15,7 +15,7 @@ from coordd_agent.httpserver.errors import HttpError
 
 TEXT = "text/plain; charset=utf-8"
 REASON = "X-Coordd-Reason"
-"""The header that says which right the token lacks, where Consul's text does not."""
+"""The header that names the missing permission when Consul's error message does not."""
 _LINE_BREAKS = re.compile(r"[\r\n]+")
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 
@@ -75,11 +75,11 @@ def of_error(error: HttpError, about: Mapping[str, str] = {}) -> Reply:
 
 
 Promised: TypeAlias = Reply | Coroutine[None, None, Reply] | Future[Reply]
-"""A reply, or what will give it."""
+"""A reply, or a coroutine or future that produces one."""
 
 
 async def settled(answer: Promised) -> Reply:
-    """Wait for an answer of `Answers`."""
+    """Wait for a handler's reply."""
     if isinstance(answer, Future):
         return await answer.future()
     return answer if isinstance(answer, Reply) else await answer

@@ -22,7 +22,7 @@ class Incoming(msgspec.Struct):
     held: int = 0
     """Bytes of the body, and of a large reply, that `BodyMemory` has counted for this request."""
     holder: Caller = ()
-    """The shares against which `held` counts."""
+    """The quota buckets that `held` is charged to."""
     refusal: Reply | None = None
     """The reply to a request that was refused before it was read to its end."""
     keep_alive: bool = True
@@ -32,13 +32,14 @@ class Incoming(msgspec.Struct):
     """Whether the client waits for `100 Continue` before it sends the body."""
     address: str = ""
     crowded: Reply | None = None
-    """The refusal for a request over a surplus connection, unless it has a management token."""
+    """On a connection over the limit: the error reply for any request without a management
+    token."""
 
     ends_with_client: bool = False
-    """Whether the request is cancelled when the client disconnects. A GET is in any case."""
+    """Whether the request is cancelled when the client disconnects. A GET always is."""
 
     place: Any = None
-    """What the `Application` has found out about the path, so that it looks only once."""
+    """The `Application`'s cached route lookup for this path."""
 
     _token: str | None = None
 
@@ -53,8 +54,8 @@ class Incoming(msgspec.Struct):
     def _shown_token(self) -> str:
         if b"token=" in self.query:
             with suppress(HttpError):
-                if given := parse_query(self.query).get("token", [""])[0]:
-                    return given
+                if query_token := parse_query(self.query).get("token", [""])[0]:
+                    return query_token
         if token := self.headers.get("x-consul-token"):
             return token
         scheme, _, token = self.headers.get("authorization", "").partition(" ")

@@ -1,12 +1,12 @@
-"""The HTTP server: accepts connections, limits their number and ends those that take too long.
+"""The HTTP server: accepts connections, limits their number and enforces their timeouts.
 
-64 connections beyond the limits are let in, but only requests with a management token are answered
-there (`crowded`): an operator may need one to find out what is wrong.
+Up to 64 connections over the limits are accepted, but only requests with a management token are
+answered on them (`crowded`), so that an operator can still diagnose an overload.
 
 All listeners together leave a quarter of the process's file descriptors to checks, files, DNS and
-the local socket: libzmq aborts the process if it can't accept a connection there. So the server
-accepts connections itself, and closes a surplus one before it accepts the next. asyncio's server
-would report them only later, and those with TLS only after the handshake.
+the local socket, because libzmq aborts the process if it can't accept a connection on that socket.
+So the server accepts connections itself, and closes an excess one before it accepts the next.
+asyncio's server would report connections too late, and TLS connections only after the handshake.
 """
 
 import asyncio
@@ -38,11 +38,11 @@ BACKLOG = 4096
 ACCEPTS_PER_TURN = 128
 MIN_RESERVED_DESCRIPTORS = 128
 FOR_MANAGEMENT = 64
-"""How many surplus connections there may be. They are for management tokens."""
+"""How many connections over the limits are reserved for management tokens."""
 SHOW_S = 2.0
-"""Time for a surplus connection to begin its first request."""
+"""Time allowed for a connection over the limits to begin its first request."""
 NO_FILES_S = 1.0
-"""Pause after a connection could not be accepted, as when there are too many open files."""
+"""Delay after `accept` fails, for example with too many open files."""
 LOOK_S = 1.0
 """How often deadlines are checked."""
 HANDSHAKE_S = 10.0
@@ -53,11 +53,11 @@ _LISTENERS: set["HttpServer"] = set()
 
 
 class Counted(Protocol):
-    """What counts against the limits: a connection, or the TLS handshake before it."""
+    """A connection, or the TLS handshake that precedes it. Both count against the limits."""
 
     address: str
     deadline: float
-    """When the server is to call `expire`, by the monotonic clock."""
+    """The monotonic time at which the server must call `expire`."""
     crowded: Reply | None
 
     def refuse(self, reply: Reply) -> None: ...
@@ -74,7 +74,7 @@ class _Limit(NamedTuple):
 
 
 class Speaks(Protocol):
-    """Makes the protocol object of a new connection. `Connection` is one."""
+    """Creates the protocol object for a new connection, such as `Connection`."""
 
     def __call__(
         self,
@@ -88,7 +88,7 @@ class Speaks(Protocol):
 
 
 def bind(address: str, setting: str = "http.address") -> socket.socket:
-    """Return a socket that listens there. `setting` names the address in the error. Raises:
+    """Return a socket that listens on `address`. `setting` is named in the error message. Raises:
     InUseError."""
     host, port = split_address(address)
     listener = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_STREAM)
@@ -133,7 +133,8 @@ class Handshake:
         self._has_transport = False
 
     def begin(self, http: Callable[[], asyncio.Protocol], on_end: Callable[[], None]) -> None:
-        """`http` makes the protocol that takes over the connection. `on_end` is called in any case."""
+        """Start the handshake. `http` creates the protocol that takes over the connection. `on_end`
+        is always called."""
         if self._client.fileno() < 0:
             on_end()
             return
@@ -222,7 +223,7 @@ class HttpServer:
             connection.abort()
 
     def _connection(self, handshake: Handshake) -> asyncio.Protocol:
-        """Make the protocol object of a new connection, which takes the place of its `handshake`."""
+        """Create the protocol object for a new connection, which replaces its `handshake`."""
 
         def begun(connection: Counted) -> None:
             self._ended(handshake)
@@ -251,7 +252,8 @@ class HttpServer:
             handshake.begin(partial(self._connection, handshake), partial(self._ended, handshake))
 
     def _begun(self, connection: Counted, *, is_recorded: bool = False) -> None:
-        """Count a connection. `is_recorded` says that its refusal is in the metrics already."""
+        """Count a connection. `is_recorded` means that the metrics already include its
+        rejection."""
         limit = self._reached_limit(connection.address)
         self._connections.add(connection)
         if limit is None:
@@ -295,6 +297,6 @@ class HttpServer:
     def _look(self) -> None:
         self._descriptors = descriptors_for_connections()  # `prlimit` can change it at any time
         now = time.monotonic()
-        for connection in [one for one in self._connections if one.deadline < now]:
+        for connection in [candidate for candidate in self._connections if candidate.deadline < now]:
             connection.expire()
         self._looking = asyncio.get_running_loop().call_later(LOOK_S, self._look)

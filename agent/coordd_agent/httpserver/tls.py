@@ -1,4 +1,4 @@
-"""HTTPS: the agent's certificate, and the authorities whose certificates clients must have."""
+"""HTTPS: the agent's certificate, and the CAs that client certificates are verified against."""
 
 import asyncio
 import logging
@@ -18,11 +18,11 @@ REMIND_S = 86_400.0
 
 
 class _Newest(ssl.SSLContext):
-    """Passes new connections on to the newest context, `made`.
+    """Delegates new connections to the most recently loaded context, `current`.
 
-    An `SSLContext` can't be loaded again. It never forgets an authority, keeps one certificate for
-    each kind of key, and resumes the sessions of clients that would no longer be accepted. So each
-    reload makes a new one, while the server keeps this object.
+    An `SSLContext` can't be reloaded: it never forgets a CA, keeps one certificate per key type,
+    and resumes sessions of clients that would no longer be accepted. So each reload creates a new
+    context, while the server keeps this object.
     """
 
     made: ssl.SSLContext
@@ -33,9 +33,9 @@ class _Newest(ssl.SSLContext):
 
 class Certificates:
     def __init__(self, settings: TlsSettings, protocols: Sequence[str] = (), *, let_all_in: bool = False) -> None:
-        """Load the files. `protocols` are offered by ALPN. With `let_all_in`, clients without a
-        certificate can connect even if the settings demand one; the caller must check them with
-        `lacks_certificate`. Raises: ConfigError."""
+        """Load the files. `protocols` are offered by ALPN. With `defer_client_check`, clients can
+        connect without a certificate even if the settings require one; the caller must check them
+        with `lacks_certificate`. Raises: ConfigError."""
         self._settings = settings
         self._protocols = protocols
         self.context = _Newest(ssl.PROTOCOL_TLS_SERVER)
@@ -49,13 +49,13 @@ class Certificates:
     def reload(self, settings: TlsSettings | None = None) -> None:
         """Read the files again, for new connections. Raises: ConfigError; then nothing has changed."""
         settings = settings or self._settings
-        made = _read(settings)
+        context = _read(settings)
         if self._protocols:
-            made.set_alpn_protocols(self._protocols)
-        self.context.made = made
+            context.set_alpn_protocols(self._protocols)
+        self.context.made = context
         self._settings = settings
-        if self._let_all_in and made.verify_mode == ssl.CERT_REQUIRED:
-            made.verify_mode = ssl.CERT_OPTIONAL
+        if self._let_all_in and context.verify_mode == ssl.CERT_REQUIRED:
+            context.verify_mode = ssl.CERT_OPTIONAL
         self.expires_at, self.names = expiry_of(settings), names_of(settings)
         self._warn()
 
@@ -71,19 +71,19 @@ class Certificates:
 
 
 def lacks_certificate(transport: asyncio.BaseTransport) -> bool:
-    """Return whether the client was let in without the certificate that it needs. TLS has checked
-    any that was shown."""
+    """Return whether the client connected without a required certificate. TLS has already verified
+    any certificate that was presented."""
     if transport.get_extra_info("sslcontext") is None:
         return False
-    shown: ssl.SSLObject | None = transport.get_extra_info("ssl_object")
-    return shown is None or (shown.context.verify_mode == ssl.CERT_OPTIONAL and not shown.getpeercert())
+    ssl_object: ssl.SSLObject | None = transport.get_extra_info("ssl_object")
+    return ssl_object is None or (ssl_object.context.verify_mode == ssl.CERT_OPTIONAL and not ssl_object.getpeercert())
 
 
 def common_name(transport: asyncio.BaseTransport) -> str:
     """Return the common name in the client's certificate, which TLS has checked, or "" unless there
     is exactly one. Programs disagree on which of several names counts."""
-    shown: ssl.SSLObject | None = transport.get_extra_info("ssl_object")
-    subject: Any = (shown.getpeercert() or {}).get("subject", ()) if shown is not None else ()
+    ssl_object: ssl.SSLObject | None = transport.get_extra_info("ssl_object")
+    subject: Any = (ssl_object.getpeercert() or {}).get("subject", ()) if ssl_object is not None else ()
     names = [value for part in subject for name, value in part if name == "commonName"]
     return names[0] if len(names) == 1 else ""
 

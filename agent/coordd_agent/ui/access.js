@@ -1,4 +1,4 @@
-// Who may do what: tokens, policies and roles, new ones too, and why a token may do something or may not.
+// Access control: lists and creates tokens, policies and roles, and explains why a token is allowed or denied.
 
 import { Settings } from "./address.js";
 import { ask, follow, get } from "./api.js";
@@ -6,7 +6,7 @@ import { labelled, propose } from "./dialog.js";
 import { badge, command, facts, h, link, withReason } from "./dom.js";
 import { List } from "./list.js";
 
-/** By their names in Consul's paths: a title, what is listed there, and how one of them is found. */
+/** Keyed by the name in Consul's paths: the title, the listing, and how to look up one item. */
 const KINDS = {
   token: { title: "Tokens", all: "/v1/acl/tokens", one: "/v1/acl/token/", nameOf: (one) => one.AccessorID, empty: "There are no tokens." },
   policy: { title: "Policies", all: "/v1/acl/policies", one: "/v1/acl/policy/name/", nameOf: (one) => one.Name, empty: "There are no policies. One says what a token may do." },
@@ -56,7 +56,7 @@ const off = () => [
   ),
 ];
 
-/** Ask for what a new one needs, and create it. The secret of a token is shown once. */
+/** Prompt for the fields of a new item, and create it. A token's secret is shown only once. */
 function make(kind, known, signal) {
   const name = h("input", { required: true, autocomplete: "off" });
   const [policies, roles] = [choice("Policies", known.policy), choice("Roles", known.role)];
@@ -120,7 +120,7 @@ function single(main, kind, name, tell, signal) {
   }
 }
 
-/** A question whose answer is part of the address, so that it can be sent to whoever asks. */
+/** A permission check. Its inputs are part of the URL, so that it can be shared. */
 function why(accessor, tell) {
   const settings = new Settings();
   const verb = h("select", { "aria-label": "Access" }, ["read", "write"].map((one) => h("option", { selected: settings.get("access") === one }, one)));

@@ -7,7 +7,7 @@ let path = "";
 let settings = new URLSearchParams();
 let timer;
 
-/** Take the address as it is now, and return the parts of its path. */
+/** Read the current URL, and return its path segments. */
 export function read() {
   clearTimeout(timer);
   timer = undefined;
@@ -17,7 +17,7 @@ export function read() {
   return path.replace(/^\//, "").split("/").map(decoded);
 }
 
-/** Addresses are typed and pasted by people. */
+/** URLs are typed and pasted by hand, so they may be malformed. */
 function decoded(part) {
   try {
     return decodeURIComponent(part);
@@ -34,7 +34,7 @@ function write() {
   history.replaceState(null, "", `#${path}${settings.size ? `?${settings}` : ""}`);
 }
 
-/** The settings of one list in the address. Where a view has several lists, each has a name. */
+/** The URL parameters of one list. If a view has several lists, each has a name. */
 export class Settings {
   constructor(list = "") {
     this.before = list && `${list}.`;
@@ -55,7 +55,7 @@ export class Settings {
   }
 }
 
-/** The row at the top of the window is in the address, too. */
+/** The URL also records the row at the top of the window. */
 const scrolled = new Settings();
 
 export const topRow = () => scrolled.get("at");

@@ -1,4 +1,4 @@
-// The agent's HTTP API, asked with the visitor's token. The token stays in the open tabs of this page.
+// Client for the agent's HTTP API. The user's token is kept only in the open tabs of the web UI.
 
 const TOKEN = "coordd-token";
 const WAIT = "55s";
@@ -8,10 +8,10 @@ const LEAST_MS_BETWEEN = 250;
 const BYTES_A_MS = 50;
 
 export const token = () => sessionStorage.getItem(TOKEN) ?? "";
-/** "" if the visitor wants none: then this tab takes none from others. */
+/** "" if the user chose no token; this tab then accepts none from other tabs. */
 export const setToken = (secret) => sessionStorage.setItem(TOKEN, secret);
 
-/** Take the token from another open tab, unless something was chosen in this one, and then call `taken`. Give ours to tabs that ask. */
+/** Get the token from another open tab, unless one was chosen here, then call `taken`. Share ours on request. */
 export function shareToken(taken) {
   const tabs = new BroadcastChannel(`${TOKEN} ${location.pathname}`);
   const isUndecided = () => sessionStorage.getItem(TOKEN) === null;
@@ -25,7 +25,7 @@ export function shareToken(taken) {
   if (isUndecided()) tabs.postMessage({ wanted: true });
 }
 
-/** Whether access control is on, and nothing may be seen without a token. */
+/** Whether ACLs are enabled and anonymous requests can read nothing. */
 export const needsToken = async () => sessionStorage.getItem(TOKEN) === null && (await ask("/v1/acl/token/self", {}, [401, 403])).status === 403;
 
 export class ApiError extends Error {
@@ -35,7 +35,10 @@ export class ApiError extends Error {
   }
 }
 
-/** `path` begins at the agent's root, which a proxy may have below a path of its own: there this page is in `ui/`. `fine`: statuses that are no failure. */
+/**
+ * `path` is relative to the agent's root, which a proxy may serve under a prefix; the web UI is in `ui/` below it.
+ * `fine` lists statuses that are not errors.
+ */
 export async function ask(path, options = {}, fine = []) {
   const headers = token() ? { "X-Consul-Token": token() } : {};
   const answer = await fetch(`..${path}`, { ...options, headers, cache: "no-store", credentials: "omit" });
@@ -43,7 +46,7 @@ export async function ask(path, options = {}, fine = []) {
   return answer;
 }
 
-/** One JSON document. Where there is none, null. */
+/** Fetch one JSON document, or null if it does not exist. */
 export async function get(path) {
   const answer = await ask(path, {}, [404]);
   return answer.status === 404 ? null : answer.json();
@@ -58,7 +61,7 @@ const visible = (signal) =>
 
 const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 
-/** After an answer of that size nothing is asked for so long: a large list that changes all the time costs no more than 50 KB a second. */
+/** The delay after a response of this size. It limits a large, constantly changing list to 50 KB per second. */
 const rest = (answer) => Math.min(LONGEST_PAUSE_MS, Math.max(LEAST_MS_BETWEEN, Number(answer.headers.get("Content-Length")) / BYTES_A_MS));
 
 /**
@@ -94,7 +97,7 @@ export async function follow(path, show, tell, signal) {
   }
 }
 
-/** The same for what has no index: asked every `ms`. */
+/** Poll an endpoint that has no blocking queries, every `ms`. */
 export async function repeat(path, show, tell, signal, ms) {
   while (!signal.aborted) {
     await visible(signal);

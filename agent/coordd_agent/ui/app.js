@@ -5,7 +5,7 @@ import { access } from "./access.js";
 import { read } from "./address.js";
 import { h } from "./dom.js";
 import { ApiError, get, needsToken, repeat, setToken, shareToken, token } from "./api.js";
-import { happened } from "./timeline.js";
+import { timeline } from "./timeline.js";
 import { keys } from "./keys.js";
 import { locks } from "./locks.js";
 import { node, nodes } from "./nodes.js";
@@ -16,7 +16,7 @@ import { service, services } from "./services.js";
 const VIEWS = {
   services: ["Services", services, service],
   nodes: ["Nodes", nodes, node],
-  happened: ["What happened", happened, happened],
+  happened: ["Timeline", timeline, timeline],
   keys: ["Keys", keys, keys],
   locks: ["Locks", locks, locks],
   servers: ["Servers", servers, servers],
@@ -35,7 +35,10 @@ let leaving = new AbortController();
 let cluster = "";
 let titles = [];
 
-/** A function that says in one line over the view what can't be shown, or is not up to date. A view asks for several things. */
+/**
+ * Return a function that reports failed or stale requests in one line above the view. A view makes several
+ * requests.
+ */
 function reporter(signal) {
   const errors = new Map();
   return (path, error) => {
@@ -113,7 +116,7 @@ function restart() {
 
 const showTitle = () => (document.title = [...titles, cluster].filter(Boolean).join(" · "));
 
-/** Whoever runs several clusters must see which one this is. Only a token that may see the servers learns the cluster's name. */
+/** Show which cluster this is, for users who run several. Its name requires a token that may read the servers. */
 async function showCluster() {
   const [datacenters, servers] = await Promise.all(["/v1/catalog/datacenters", "/v1/coordd/servers"].map((path) => get(path).catch(() => null)));
   cluster = [...new Set([servers?.Leader.cluster_name, datacenters?.[0]])].filter(Boolean).join(" · ");
@@ -121,7 +124,7 @@ async function showCluster() {
   showTitle();
 }
 
-/** What every view needs said above it: the agent's notices, and that nobody leads. */
+/** Banners above every view: the agent's notices, and a warning if there is no leader. */
 async function showNotices() {
   const notices = document.getElementById("notices");
   const found = (await get("/ui/notices.json").catch(() => null)) ?? [];

@@ -1,4 +1,4 @@
-// What is asked before something is done. Once it is answered, the focus is where it was.
+// Confirmation dialogs. Closing one restores the previous focus.
 
 import { h } from "./dom.js";
 

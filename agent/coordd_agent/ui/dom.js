@@ -1,4 +1,4 @@
-// Elements from plain calls. What users wrote only ever becomes text: nothing here takes markup.
+// DOM helpers. User input only ever becomes text nodes: nothing here accepts markup.
 
 /** h("a", {href: "#/x"}, "text", element, …); properties whose name begins with "on" are listeners. */
 export function h(tag, properties = {}, ...children) {
@@ -20,10 +20,10 @@ const worst = (statuses) => STATUSES[Math.max(0, ...statuses.map((status) => STA
 /** Maintenance is a check that is always critical, and says why in its notes. */
 const maintains = (check) => /^_(node|service)_maintenance/.test(check.CheckID);
 
-/** Of what has these checks. */
+/** The aggregate status of these checks. */
 export const statusOf = (checks) => (checks.some(maintains) ? "maintenance" : worst(checks.map((check) => check.Status)));
 
-/** The checks that count for an instance: a node's warning is the node's own. */
+/** The checks that affect an instance. A node's warning affects only the node. */
 export const ofInstance = (checks) => checks.filter((check) => check.ServiceID || check.Status === "critical");
 
 export const reasonOf = (checks) => checks.find(maintains)?.Notes;
@@ -47,14 +47,14 @@ export function since(time) {
   return h("small", { class: "since", title: at.toLocaleString() }, ` since ${at.toLocaleString(undefined, { ...day, hourCycle: "h23", hour: "2-digit", minute: "2-digit" })}`);
 }
 
-/** Since when what has these checks has this status: bad since the first of them, and good since the last. */
+/** When the aggregate status began: with the first failing check, or with the last check to recover. */
 export function sinceOf(checks, status) {
   const times = checks.filter((check) => statusOf([check]) === status).map((check) => check.Since);
   if (!times.every(Boolean)) return "";
   return times.sort().at(status === "passing" ? -1 : 0);
 }
 
-/** A name, and below it why it is as it is. */
+/** A name, with the reason for its status below it. */
 export const withReason = (name, reason) => [name, reason ? h("small", { class: "reason" }, reason) : null];
 
 /** Never broken into two lines. */
@@ -63,7 +63,7 @@ export const fixed = (text) => (text ? h("span", { class: "fixed" }, text) : "")
 /** Text with a button that copies it. The text is taken from the page, where it may have changed meanwhile. */
 export const copyable = (text) => (text ? h("span", { class: "copyable" }, h("span", { class: "fixed" }, text), h("button", { type: "button", class: "copy", title: "Copy", "aria-label": `Copy ${text}`, onclick: copy })) : "");
 
-/** A command for the shell, with such a button. */
+/** A shell command with a copy button. */
 export const command = (text) => h("code", {}, copyable(text));
 
 const COPIED_MS = 1_500;
@@ -91,5 +91,5 @@ export const facts = (entries, within = "") =>
     .filter(Boolean)
     .join(", ");
 
-/** Says where the hash of an address leads: parts are encoded one by one. */
+/** Build a URL fragment, encoding each segment separately. */
 export const link = (text, ...parts) => h("a", { href: `#/${parts.map(encodeURIComponent).join("/")}` }, text);

@@ -14,7 +14,7 @@ const MOST_DUMPED = 1024;
 /** Control characters, but for tabs and ends of lines: an editor does not show them. */
 const UNSEEN = /[\0-\x08\x0b\x0c\x0e-\x1f\x7f]/;
 
-/** What was typed and not saved, by key: whoever looks at another view finds it again. */
+/** Unsaved edits by key, so that they survive a switch to another view. */
 const drafts = new Map();
 addEventListener("beforeunload", (event) => drafts.size && event.preventDefault());
 
@@ -36,7 +36,7 @@ function crumbs(path) {
   return [path ? link("Keys", "keys") : "Keys", ...steps];
 }
 
-/** A folder. There may be very many keys in it, so the servers look for those that begin as was typed, and give the first ones. */
+/** A directory. It may hold very many keys, so the servers filter by the typed prefix and return the first matches. */
 function browse(main, path, tell, signal) {
   const rows = new Rows({
     columns: ["Key"],
@@ -95,7 +95,7 @@ function browse(main, path, tell, signal) {
   }
 }
 
-/** Delete what is in a folder now. What somebody writes before the question is answered stays. */
+/** Delete the directory's current keys. Keys written while the dialog is open are kept. */
 async function removeAll(path, done, signal) {
   const count = async () => {
     const answer = await ask(`/v1/coordd/keys/count?prefix=${encodeURIComponent(path)}`);
@@ -116,12 +116,12 @@ async function removeAll(path, done, signal) {
   }
 }
 
-/** For a shell. */
+/** Quote for a shell. */
 const quoted = (text) => (/^[\w./-]+$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`);
 
 const bytesOf = (entry) => Uint8Array.from(atob(entry.Value ?? ""), (letter) => letter.charCodeAt(0));
 
-/** The value as text; null where it is none, or where an editor would change its ends of lines. */
+/** The value as text, or null if it is binary or an editor would change its line endings. */
 function text(entry) {
   try {
     const found = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(bytesOf(entry));
@@ -143,7 +143,7 @@ function dump(bytes) {
   return lines.join("\n") + (bytes.length > MOST_DUMPED ? "\n…" : "");
 }
 
-/** Why a text is no JSON object or list, or "". Other values may be JSON by chance. */
+/** Why a string is not a JSON object or array, or "". Other values may be valid JSON by chance. */
 function jsonFault(value) {
   if (!/^\s*[{[]/.test(value)) return "it is no object or list";
   try {
@@ -211,7 +211,7 @@ function edit(main, key, tell, signal) {
     confirmChange("Save it", "PUT", withEnds(area.value, end), difference(now, area.value), jsonFault(now) ? "" : jsonFault(area.value));
   }
 
-  /** Shows what will happen, and does it if the key is still what was shown. */
+  /** Preview the change, and apply it only if the key is unchanged since the preview (check-and-set). */
   function confirmChange(words, method, body, lines = [], fault = "") {
     const index = stored?.ModifyIndex ?? 0;
     const asked = method === "PUT" ? save : remove;

@@ -1,4 +1,4 @@
-// Tables that follow what they show.
+// Live-updating tables.
 
 import { Settings, topRow } from "./address.js";
 import { STATUSES, badge, h } from "./dom.js";
@@ -9,7 +9,7 @@ const CLICK_MS = 100; // on a touchscreen the click comes some time after the fi
 const LONGEST_PRESS_MS = 10_000;
 const ORDER = new Intl.Collator(undefined, { numeric: true });
 
-/** What is to be drawn once no button of the mouse is pressed: a row that moved from under it would lose the click. */
+/** Redraws deferred until the mouse button is released, because a row that moves would lose the click. */
 const late = new Map();
 let pressed = false;
 let longest;
@@ -36,7 +36,7 @@ addEventListener("pointerdown", press, true);
 addEventListener("click", () => ((pressed = false), setTimeout(released)), true);
 for (const end of ["pointerup", "pointercancel", "blur"]) addEventListener(end, () => setTimeout(released, CLICK_MS));
 
-/** Items in the order in which somebody on call needs them; those without a status stay as they are. */
+/** Sort items by severity, worst first. Items without a status keep their order. */
 export const worstFirst = (items) => items.toSorted((one, other) => STATUSES.indexOf(other.status) - STATUSES.indexOf(one.status));
 
 /**
@@ -156,7 +156,7 @@ export class List {
     this.draw();
   }
 
-  /** Upwards, then downwards, then as it was. */
+  /** Cycle through ascending, descending and the original order. */
   sortBy(column) {
     const next = { [column]: `-${column}`, [`-${column}`]: "" };
     this.set("sort", next[this.settings.get("sort")] ?? column);

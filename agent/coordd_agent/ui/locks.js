@@ -28,7 +28,7 @@ export function locks(main, _, tell, signal) {
   });
   const done = h("p", { role: "status" });
   main.append(h("h1", {}, "Locks"), done, locks.element, h("h2", {}, "Sessions"), living.element);
-  /** Take the lock from whoever holds it now, and from nobody who gets it later. */
+  /** Release the lock from its current holder only, never from a later one. */
   function free({ name, key }) {
     const { Holder, Token } = held.find((one) => one.Name === name && one.Key === key) ?? {};
     const reason = h("input", { required: true, maxlength: 256, autocomplete: "off" });

@@ -1,7 +1,7 @@
 import { follow } from "./api.js";
 import { badge, copyable, facts, fixed, h, link, ofInstance, reasonOf, since, sinceOf, statusOf, withReason } from "./dom.js";
 import { List } from "./list.js";
-import { checkRows, followWithTimes, instances, ordered, whatHappened } from "./services.js";
+import { checkRows, followWithTimes, instances, ordered, timelineLink } from "./services.js";
 
 export function nodes(main, _, tell, signal) {
   let found = null;
@@ -16,7 +16,7 @@ export function nodes(main, _, tell, signal) {
     empty: "There are no nodes, or none that this token may see. An agent registers the host on which it is started.",
   });
   main.append(h("h1", {}, "Nodes"), list.element);
-  // Checks of services are those services' own trouble.
+  // A failing service check counts against the service, not the node.
   const draw = () => {
     if (!found || !troubles) return;
     const known = new Map(troubles.map((one) => [one.Name, one]));
@@ -32,7 +32,7 @@ export function node(main, [name], tell, signal) {
   const checks = checkRows();
   const services = instances("Service", ({ Service }) => link(Service.Service, "services", Service.Service), "No service is registered on this node.");
   const parts = h("section", { hidden: true }, checks.element, h("h2", {}, "Services"), services.element);
-  main.append(h("h1", {}, link("Nodes", "nodes"), " / ", name), about, h("p", { class: "line" }, whatHappened("node", name)), parts);
+  main.append(h("h1", {}, link("Nodes", "nodes"), " / ", name), about, h("p", { class: "line" }, timelineLink("node", name)), parts);
   let found = null;
   let states = null;
   const draw = () => {

@@ -11,7 +11,7 @@ const TYPING_MS = 300;
 
 const field = document.getElementById("search");
 
-/** What can be found in the browser: where it is read, and what a row of it shows. The first text is its name. */
+/** The kinds that are searched in the browser: the endpoint, and a row's cells. The first cell is the name. */
 const KINDS = {
   services: ["Services", "/v1/catalog/services?stale", (all) => Object.keys(all).map((name) => [name])],
   nodes: ["Nodes", "/v1/catalog/nodes?stale", (all) => all.map((one) => [one.Node, one.Address])],
@@ -78,7 +78,7 @@ export function search(main, _, tell, signal) {
   }
 }
 
-/** The first of what was found of one kind. */
+/** The first matches of one kind. */
 function section(kind) {
   const title = KINDS[kind]?.[0] ?? "Keys";
   const heading = h("h2", {}, title);

@@ -28,7 +28,7 @@ export function servers(main, _, tell, signal) {
   repeat("/v1/coordd/servers", take, tell, signal, EVERY_MS);
 }
 
-/** The joined datacenters and groups, and what is copied between them and here; nothing in a cluster alone. */
+/** Joined datacenters, Raft groups and their mirrors. Empty for a standalone cluster. */
 function elsewhere(tell, signal) {
   const joined = new Rows({
     labelled: true,
@@ -77,7 +77,7 @@ function described(one, newest) {
   };
 }
 
-/** What the leader remembers of the last minutes: between two samples it knows the writes and the elections. */
+/** The leader's samples of the last few minutes, with the writes and elections between samples. */
 function drawn(history) {
   const steps = history.slice(1).map((one, place) => [history[place], one]);
   const points = (value) => steps.map(([before, one]) => [one.AgeMs, value(one, before)]);

@@ -44,11 +44,11 @@ export function services(main, _, tell, signal) {
   };
   follow("/v1/catalog/services", take, tell, signal);
   follow("/v1/coordd/troubles", (all) => ((troubles = all), draw()), tell, signal);
-  // Whose token may not see the servers is told of the rest.
+  // If the token may not read the servers, summarize everything else.
   repeat("/v1/coordd/servers", (all) => ((servers = all), draw()), () => {}, signal, SERVERS_EVERY_MS);
 }
 
-/** Whether everything is well, in one line: only the worst is told. */
+/** A one-line health summary that reports only the worst problem. */
 function judged(services, nodes, servers) {
   const missing = (servers?.Servers ?? []).filter((one) => one.Healthy === false);
   for (const [status, words, others] of [["critical", " down", missing], ["warning", " with warnings", []]]) {
@@ -70,7 +70,7 @@ export const checkRows = () =>
     row: (check) => [check.Name || check.CheckID, [badge(check.status), since(check.Since)], h("pre", {}, [check.Notes, check.Output].filter(Boolean).join("\n"))],
   });
 
-/** Checks as `checkRows` shows them: those that fail stand first. */
+/** Checks for `checkRows`, failing ones first. */
 export const ordered = (checks) => worstFirst(checks.map((check) => ({ ...check, status: statusOf([check]) })));
 
 const HAVE_COLUMNS = ["ID", "Service", "Address", "Port", "Tags", "CreateIndex", "ModifyIndex"];
@@ -105,7 +105,7 @@ function address(host, port) {
   return host.includes(":") ? `[${host}]:${port}` : `${host}:${port}`;
 }
 
-/** With the status: the time of the last one must not stand beside a new one. */
+/** Includes the status, so that the previous status's time is never shown next to a new one. */
 const timeKey = ({ Node, CheckID, Status }) => [Node, CheckID, Status].join("/");
 
 /** Follow what has checks, each with the time since when it has its status. These times are asked for after each change: waiting for them
@@ -126,9 +126,12 @@ export function followWithTimes(path, which, show, tell, signal) {
   follow(path, take, tell, signal);
 }
 
-export const whatHappened = (kind, name) => h("a", { href: `#/happened?${new URLSearchParams({ [kind]: name })}` }, "What happened to it");
+export const timelineLink = (kind, name) => h("a", { href: `#/happened?${new URLSearchParams({ [kind]: name })}` }, "Show timeline");
 
-/** A link to the dashboard that the agent's settings name, or nothing. Whatever the service is called, it stays a part of that address. */
+/**
+ * A link to the dashboard in the agent's settings, if any. The service name is escaped so that it can't alter the
+ * URL.
+ */
 async function dashboard(name) {
   const { DashboardURL, Datacenter } = await get("/ui/settings.json");
   const known = { "Service.Name": name, "Service.Namespace": "default", "Service.Partition": "default", Datacenter };
@@ -139,7 +142,7 @@ async function dashboard(name) {
 
 export function service(main, [name], tell, signal) {
   const list = instances("Node", ({ Node }) => link(Node.Node, "nodes", Node.Node), "It has no instances, or none that this token may see.");
-  const beside = h("p", { class: "line" }, whatHappened("service", name));
+  const beside = h("p", { class: "line" }, timelineLink("service", name));
   main.append(h("h1", {}, link("Services", "services"), " / ", name), beside, list.element);
   dashboard(name).then((found) => beside.append(found), () => {});
   const show = (found) => list.show(found.map((one) => ({ ...one, status: statusOf(ofInstance(one.Checks)) })));

@@ -1,4 +1,4 @@
-// What has happened to services, nodes, servers, locks and keys, the newest first.
+// The timeline: events of services, nodes, servers, locks and keys, newest first.
 
 import { Settings } from "./address.js";
 import { follow, get } from "./api.js";
@@ -7,10 +7,10 @@ import { List } from "./list.js";
 
 const PAGE = 100;
 
-/** What a timeline can be about, by the parameter that says so. Of locks and keys the beginning of the name is enough. */
+/** The timeline's subjects, keyed by query parameter. Locks and keys match by prefix. */
 const ABOUT = { "": "everything", service: "the service", node: "the node", lock: "locks that begin with", key: "keys that begin with" };
 
-export function happened(main, _, tell, signal) {
+export function timeline(main, _, tell, signal) {
   const settings = new Settings();
   const chosen = Object.keys(ABOUT).find((one) => one && settings.get(one)) ?? "";
   const about = h("select", { "aria-label": "What it is about" }, Object.entries(ABOUT).map(([value, text]) => h("option", { value, selected: value === chosen }, text)));
@@ -21,11 +21,11 @@ export function happened(main, _, tell, signal) {
     id: (one) => [one.Index, one.Kind, one.Name, one.Node, one.What].join(" "),
     row: (one) => [clock(one.Time), badge(toneOf(one.What), one.What), named(one), one.Text],
     words: (one) => Object.values(one).join(" "),
-    empty: "Nothing is known to have happened, or this token may not see it.",
+    empty: "No events, or this token may not read them.",
   });
   const older = h("button", { type: "button", hidden: true, onclick: showOlder }, "Show older");
   const form = h("form", { class: "line", onsubmit: (event) => (event.preventDefault(), look()) }, "About", about, name, h("button", {}, "Show"));
-  main.append(h("h1", {}, "What happened"), form, list.element, older);
+  main.append(h("h1", {}, "Timeline"), form, list.element, older);
   let rows = [];
   let next = "";
   let path = "";
@@ -48,7 +48,7 @@ export function happened(main, _, tell, signal) {
    * looks at a part of the time for each page, so a page may be empty and yet have older ones.
    */
   function take(found) {
-    if (!found) list.empty = "This agent can't tell what happened.";
+    if (!found) list.empty = "This agent does not provide a timeline.";
     const [page, known] = [found?.Rows ?? [], new Set(rows.map(list.rows.id))];
     const fresh = page.filter((one) => !known.has(list.rows.id(one)));
     if (!page.length && rows.length) return;
@@ -81,7 +81,7 @@ export function happened(main, _, tell, signal) {
   }
 }
 
-/** A node that is silent is as bad as a critical check. */
+/** An unresponsive node ranks like a critical check. */
 const toneOf = (what) => ({ silent: "critical", alive: "passing" })[what] ?? (STATUSES.includes(what) ? what : "none");
 
 /** "web:http of web on n1", with links to what has a view. */

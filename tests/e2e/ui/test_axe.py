@@ -26,7 +26,7 @@ VIEWS = {
     "servers": "Elections",
     "search?for=web": "config/web/",
     "access": "Access control is off",
-    "happened": "What happened",
+    "happened": "Timeline",
 }
 """And what each shows once it is drawn."""
 

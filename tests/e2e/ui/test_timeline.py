@@ -48,7 +48,7 @@ def test_what_happened_to_everything_and_to_one_service(page: Page) -> None:
     page.open("services")
     page.sees("web")
     page.driver.execute_script(ANSWER, json.dumps(ROWS))
-    page.driver.find_element(By.LINK_TEXT, "What happened").click()
+    page.driver.find_element(By.LINK_TEXT, "Timeline").click()
     page.sees("check-000", "check-099", HOSTILE, "Show older")
     assert "check-100" not in page.text()
     page.click("Show older")
@@ -57,7 +57,7 @@ def test_what_happened_to_everything_and_to_one_service(page: Page) -> None:
 
     page.go("services/web")
     page.sees("Services / web")
-    page.driver.find_element(By.LINK_TEXT, "What happened to it").click()
+    page.driver.find_element(By.LINK_TEXT, "Show timeline").click()
     page.sees("check-001", "critical")
     assert "check-000" not in page.text()
     page.driver.find_element(By.CSS_SELECTOR, "main form input").send_keys(Keys.CONTROL, "a", Keys.BACKSPACE)

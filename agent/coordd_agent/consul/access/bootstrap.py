@@ -1,4 +1,4 @@
-"""/v1/acl: creates the first management token, and answers what a token may do."""
+"""/v1/acl: bootstraps the first management token, and checks a token's permissions."""
 
 import time
 import uuid

@@ -1,7 +1,7 @@
-"""Documents of policies and roles, and `?expanded`: a token with all from which it has its rights.
+"""Policy and role documents, and `?expanded`: a token with every source of its permissions.
 
-Some policies are not stored: the built-in ones, and those that follow from identities and templated
-policies (`synthetic_policy`).
+Built-in policies are not stored, nor are those derived from identities and templated policies
+(`synthetic_policy`).
 """
 
 import hashlib
@@ -85,7 +85,8 @@ async def expanded(request: Request, token: TokenInfo) -> dict[str, Json]:
 
 
 async def may_write_acl(request: Request, grants: Grants, roles: Sequence[str]) -> bool:
-    """Return whether these grants and roles (ids) allow to write ACLs, and so to see all secrets."""
+    """Return whether these grants and role ids allow writing ACLs, and therefore reading all
+    secrets."""
     _, granted, policies = await _permissions_of(request, grants, roles)
     rules = [text for one in granted for _, text in identity_rules(one)]
     rules += [one.rules for one in policies if one.here]
@@ -106,7 +107,8 @@ async def _permissions_of(
 
 
 def _of_identities(grants: Grants) -> Iterator[AclPolicy]:
-    """Return the policies of all identities and templates, also of those for other datacenters."""
+    """Return the policies of all identities and templates, including those for other
+    datacenters."""
     for service in grants.services:
         alone = Grants(services=(msgspec.structs.replace(service, here=True),))
         yield _of_one(f'for service identity "{service.service}"', alone, service.datacenters)

@@ -1,7 +1,7 @@
-"""/v1/acl/auth-method, binding-rule, login and logout: an ACL token for a JSON Web Token.
+"""/v1/acl/auth-method, binding-rule, login and logout: exchanges a JWT for an ACL token.
 
-An auth method says which JSON Web Tokens are accepted, and its binding rules which rights they
-give.
+An auth method defines which JWTs are accepted, and its binding rules define the permissions
+granted.
 """
 
 import json
@@ -110,7 +110,7 @@ def _named(request: Request, argument: str, what: str) -> str:
 
 
 async def _put_method(request: Request) -> Answer:
-    """Create or change an auth method, whose name may stand in the path or in the body."""
+    """Create or update an auth method, whose name may be in the path or in the body."""
     name = request.arguments.get("name", "")
     given = body(request, _Method, "AuthMethod")
     if name and given.name not in ("", name):

@@ -106,7 +106,8 @@ async def _change_policy(request: Request) -> Answer[AclPolicy]:
 
 
 def _unchanged(fixed: PolicyInfo, given: AclPolicy) -> Answer:
-    """Return a built-in policy that a client sends back. Raises: HttpError if something differs."""
+    """Accept an update of a built-in policy that changes nothing. Raises: HttpError if anything
+    differs."""
     policy = f"the builtin {fixed.name} policy is not permitted"
     if given.datacenters:
         raise HttpError(400, f"Changing the Datacenters of {policy}")
@@ -125,8 +126,8 @@ def _check_name(what: str, name: str) -> None:
 
 
 def _id_to_change(request: Request, what: str, given: AclPolicy | AclRole) -> str:
-    """Return the id in the path. Raises: HttpError, also for another id or an invalid name in the
-    body."""
+    """Return the id in the path. Raises: HttpError, including for a different id or an invalid name
+    in the body."""
     identity = request.arguments["id"].lower()
     if given.id.lower() not in ("", identity):
         raise HttpError(400, f"Bad request: {what} ID in URL and payload do not match")

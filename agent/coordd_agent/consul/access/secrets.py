@@ -13,15 +13,15 @@ from coordd_agent.consul.endpoint import Request
 
 HIDDEN = "<hidden>"
 NOBODY = TokenInfo(ANONYMOUS, "Anonymous Token", (), False, 1, 1)
-"""The anonymous token, as long as nobody has changed it."""
+"""The anonymous token in its default state."""
 
 
 class Vault:
     """Decrypts secrets for one caller, if the caller's token has a copy of the cluster's key."""
 
     def __init__(self, key: bytes, accessor: str, secret: str, *, shows: bool) -> None:
-        """`shows` says whether the caller may write ACLs. Else not even the caller's own secret is
-        shown."""
+        """`shows` is whether the caller may write ACLs. If not, even the caller's own secret is
+        hidden."""
         self.key = key
         self.shows = shows
         self._own = accessor, secret

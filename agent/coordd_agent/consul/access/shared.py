@@ -1,4 +1,5 @@
-"""What the ACL endpoints share: access, bodies, links to policies and roles, and hashes."""
+"""Helpers for the ACL endpoints: authorization, request bodies, policy and role links, and
+hashes."""
 
 import hashlib
 import re
@@ -33,7 +34,7 @@ NOT_FOUND = "ACL not found"
 
 
 def unknown(text: str = NOT_FOUND, status: int = 403) -> Answer:
-    """Return the reply for something that does not exist, with the headers of a read."""
+    """Return the not-found reply, with query metadata headers."""
     return Answer(text.encode(), status, "text/plain; charset=utf-8")
 
 
@@ -44,8 +45,8 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 ACL_READ, ACL_WRITE = Access("cluster", "acl"), Access("cluster", "acl", "write")
-"""Rights that are checked first, so that nobody without them learns what is wrong with a request.
-The servers check again."""
+"""Permissions that are checked before validation, so that unauthorized callers learn nothing from
+its errors."""
 
 
 # --- what comes in ------------------------------------------------------------------------------------------------------
@@ -75,8 +76,8 @@ def named(found: Iterable[Named], name: str) -> Named | None:
 
 
 def grants_from(request: Request, given: AclToken | AclRole, owner: str, policies: tuple[str, ...]) -> Grants:
-    """Return the rights that a body gives. `owner` is "token" or "role", for errors. Raises:
-    HttpError."""
+    """Return the grants in a request body. `owner` is "token" or "role", for error messages.
+    Raises: HttpError."""
     services: list[ServiceIdentity] = []
     nodes: list[NodeIdentity] = []
     for service in _merged(given.service_identities):
@@ -107,8 +108,8 @@ def grants_from(request: Request, given: AclToken | AclRole, owner: str, policie
 
 
 def _merged(services: Sequence[AclServiceIdentity]) -> Sequence[AclServiceIdentity]:
-    """Join the identities of each service. If one of them names no datacenter, the result counts in
-    all."""
+    """Merge the identities of each service. If one of them names no datacenter, the result applies
+    in all."""
     if len(services) < 2:
         return services
     merged: dict[str, tuple[str, ...]] = {}
@@ -169,7 +170,7 @@ async def policy_names(request: Request, links: Sequence[AclLink]) -> tuple[str,
 
 
 def grants_document(grants: Grants, policy_ids: Iterable[str]) -> dict[str, Any]:
-    """Return the fields of `AclToken` and `AclRole` that hold these rights."""
+    """Return the fields of `AclToken` and `AclRole` that hold these grants."""
     return {
         "policies": links_document(policy_ids, grants.policies),
         "service_identities": tuple(AclServiceIdentity(one.service, one.datacenters) for one in grants.services),
@@ -188,7 +189,7 @@ def links_document(ids: Iterable[str], names: Iterable[str]) -> tuple[AclLink, .
 
 
 def with_hash(document: Hashed) -> Hashed:
-    """Set the hash of the fields that people can change, by which programs notice changes."""
+    """Set the hash of the editable fields, which clients use to detect changes."""
     shown = msgspec.to_builtins(document)
     content = msgspec.json.encode({name: value for name, value in shown.items() if name not in _NOT_HASHED})
     document.hash = msgspec.to_builtins(hashlib.blake2b(content, digest_size=32).digest())

@@ -41,7 +41,7 @@ from coordd_agent.httpserver.errors import HttpError
 
 _MICROSECOND, MINUTE, DAY = 1000, 60 * 10**9, 24 * 3600 * 10**9
 _RESERVED = "00000000-0000-0000-0000-0000000000"
-"""The beginning of the ids of built-in tokens and policies."""
+"""The id prefix of built-in tokens and policies."""
 _BY_ACCESSOR = "Failed acl token lookup by accessor: "
 
 
@@ -66,7 +66,7 @@ def token_document(one: TokenInfo, secret: str) -> AclToken:
             auth_method=details.method,
             expiration_time=time_text(details.expires) if details.expires else "",
             create_time=time_text(details.created),
-            # The anonymous token is there from the beginning, and stored once somebody changes it.
+            # The anonymous token always exists, but is stored only once it is modified.
             create_index=NOBODY.create_index if one.accessor == ANONYMOUS else one.create_index,
             modify_index=one.modify_index,
         )
@@ -139,7 +139,7 @@ async def _accessor(request: Request, complaint: str = "") -> str:
 
 
 async def _spelled(request: Request, accessor: str) -> str | None:
-    """Return an accessor id as it is stored, or None if the caller may not know of it."""
+    """Return an accessor id as it is stored, or None if the caller may not see it."""
     try:
         if await _found(request, accessor) is not None:
             return accessor
@@ -238,7 +238,7 @@ async def _change(request: Request) -> Answer[AclToken]:
     _refuse_datacenters(given)
     grants, roles = await _permissions(request, given)
     key = ""
-    # The anonymous token's secret is known to everybody: the key would lie open in the state.
+    # The anonymous token's secret is public, so the key would be exposed in the state.
     if vault.key and secret not in (HIDDEN, ANONYMOUS) and await may_write_acl(request, grants, roles):
         key = seal_key(vault.key, secret)
     command = AclSetToken(
@@ -319,7 +319,8 @@ async def _need(request: Request, accessor: str) -> TokenInfo:
 
 
 async def _permissions(request: Request, given: GivenToken) -> tuple[Grants, tuple[str, ...]]:
-    """Raises: HttpError. As in Consul, wrong links are reported before wrong identities."""
+    """Validate the token. Raises: HttpError. As in Consul, invalid links are reported before
+    invalid identities."""
     policies = await policy_names(request, given.policies)
     roles = await _role_ids(request, given.roles)
     return grants_from(request, given, "token", policies), roles

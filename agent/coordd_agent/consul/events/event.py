@@ -1,6 +1,7 @@
-"""/v1/event: short messages to the agents of a cluster, which list those that fit their host.
+"""/v1/event: user events, which are short messages to all agents. Each agent lists those that match
+its host.
 
-The index of a list is that of its last event, and `index` waits until the list has another one.
+The index of a list is the index of its last event, and a blocking query waits for a new event.
 """
 
 import asyncio
@@ -22,7 +23,7 @@ from coordd_agent.httpserver.errors import HttpError
 from coordd_agent.httpserver.paths import shown
 
 MAX_BYTES = 512
-"""Longest name and payload together. The cluster refuses more."""
+"""Maximum combined size of name and payload. The cluster rejects larger events."""
 _TOO_LONG = (
     '1 error occurred:\n\t* error broadcasting event to segment "": '
     f"user event exceeds configured limit of {MAX_BYTES} bytes before encoding\n\n"
@@ -86,7 +87,7 @@ def _index(events: Sequence[EventInfo]) -> Index:
 
 
 def _is_for(event: FireEvent, node: str, services: Iterable[ServiceDefinition]) -> bool:
-    """Return whether the event's filters fit this host."""
+    """Return whether the event's filters match this host."""
     if not _fits(event.node_filter, [node]):
         return False
     return not event.service_filter or any(
@@ -102,7 +103,8 @@ def _is_asked_for(one: EventInfo, node: str, service: str, tag: str) -> bool:
 
 
 def _fits(pattern: str, names: Iterable[str]) -> bool:
-    """Return whether the pattern fits one of the names. A broken one, of another client, fits none."""
+    """Return whether the pattern matches any of the names. An invalid pattern from another client
+    matches nothing."""
     try:
         matches: Callable[[str], bool] = compile_pattern(pattern).matches
         return not pattern or any(map(matches, names))

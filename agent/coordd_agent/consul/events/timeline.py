@@ -1,11 +1,11 @@
-"""/v1/coordd/timeline: what has happened to services, nodes, servers, locks and keys.
+"""/v1/coordd/timeline: the event history of services, nodes, servers, locks and keys.
 
     GET /v1/coordd/timeline?service=web&last=10m
 
-The newest comes first. `Next` is what to give as `after` for the next page, "" after the last one.
-With `last` a page ends at that age; it may be empty and yet have a `Next` where keys are searched.
-With `index` a request waits until something happens. Who may see which row, and what a page costs
-the servers: `coordd/state/events/timeline.py`.
+Rows are returned newest first. Pass `Next` as `after` to get the next page; it is "" on the last
+page. `last` limits the age of the rows. In a search for keys, a page may be empty and still have a
+`Next`. With `index` the request blocks until there is a new event. For permissions and the cost of
+a page, see `coordd/state/events/timeline.py`.
 """
 
 import time

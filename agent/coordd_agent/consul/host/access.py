@@ -1,4 +1,4 @@
-"""What the endpoints of /v1/agent share."""
+"""Helpers for the /v1/agent endpoints."""
 
 import contextlib
 from collections.abc import AsyncGenerator, Callable, Iterable
@@ -50,7 +50,7 @@ def require_takes(request: Request, checks: Iterable[CheckSpec]) -> None:
 
 
 async def while_allowed(request: Request, pieces: AsyncGenerator[bytes]) -> AsyncGenerator[bytes]:
-    """Pass on an endless reply until the caller's token loses the right to it."""
+    """Forward a streaming reply until the caller's token loses permission to read it."""
     async with contextlib.aclosing(pieces):
         async for piece in pieces:
             try:

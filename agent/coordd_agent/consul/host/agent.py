@@ -38,7 +38,7 @@ _ALIVE, _FAILED = 1, 4
 _PROTOCOL = {"vsn": "2", "vsn_min": "2", "vsn_max": "3"}
 """Versions of Consul's gossip protocol, for `consul members`. coordd does not speak that protocol."""
 LEADER_S = 1.0
-"""Time for the servers to say who leads."""
+"""Timeout for asking the servers who the leader is."""
 _TOKEN_KINDS: dict[str, Use | None] = {
     "default": "default",
     "acl_token": "default",
@@ -52,14 +52,14 @@ _TOKEN_KINDS: dict[str, Use | None] = {
     "acl_replication_token": None,
     "config_file_service_registration": None,
 }
-"""For what this agent uses each of Consul's kinds of tokens, or None if for nothing."""
+"""This agent's use for each of Consul's token types, or None if it has none."""
 
 
 # --- what it is -------------------------------------------------------------------------------------------------------
 
 
 async def _leader(request: Request) -> ServerInfo | None:
-    """Return the leader that the servers name, or else the one that the agent has last heard of."""
+    """Return the leader that the servers report, or else the agent's last known leader."""
     request.cluster.allow(LEADER_S)
     servers = request.agent.servers
     with contextlib.suppress(CoorddError):
@@ -209,7 +209,7 @@ async def _join(request: Request) -> Answer:
 
 
 async def _force_leave(request: Request) -> Answer:
-    """Remove a node whose agent has failed. The next heartbeat would bring back one that lives."""
+    """Remove a node whose agent has failed. A live agent would reappear with its next heartbeat."""
     name = request.arguments["node"]
     known = (await _nodes(request))[0].get(name)
     if known is None and name not in {server_name(one.id) for one in request.agent.servers}:

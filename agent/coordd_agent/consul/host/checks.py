@@ -70,8 +70,8 @@ async def _register(request: Request) -> Answer:
     require_takes(request, (spec,))
 
     def change(known: Registrations) -> Registrations:
-        """Add the check in place of one with its id, unless that belongs to another instance of the
-        same service: then both stay."""
+        """Add a check, replacing any with the same id. If that check belongs to another instance of
+        the same service, both are kept."""
         before = known.checks.get(spec.id)
         from_another = before and owner_of(before.service_id, known, node) != owner_of(service_id, known, node)
         (own,) = [spec] if from_another else with_own_ids(known, service_id, [spec])

@@ -121,7 +121,7 @@ async def _list(request: Request) -> Answer[dict[str, AgentService]]:
 
 
 async def _one(request: Request) -> Answer[AgentService]:
-    """Return a service. If the request has its present `hash`, wait until the service changes."""
+    """Return a service. If the request has its current `hash`, block until the service changes."""
     _, wait_s = waiting(request.parameters)
     found = await _with_hash(request)
     if found["ContentHash"] == request.first("hash"):
@@ -175,8 +175,8 @@ async def _health_by_id(request: Request) -> Answer:
 
 
 def _health(request: Request, body: Json, reason: str, status: int = 0) -> Answer:
-    """Return the health as JSON, or only `reason` as text. The status follows from `reason` by
-    default."""
+    """Return the health as JSON, or only `reason` as text. By default the status is derived from
+    `reason`."""
     status, headers = status or _HTTP_STATUS[reason], {"X-Consul-Reason": reason}
     if _wants_text(request):
         return Answer(reason.encode(), status, "text/plain", headers)
@@ -190,7 +190,8 @@ def _wants_text(request: Request) -> bool:
 def _instances(
     request: Request, authorizer: Authorizer, wanted: Callable[[ServiceDefinition], bool]
 ) -> list[dict[str, Json]]:
-    """Return the wanted services that the caller may see, with their checks and the host's."""
+    """Return the requested services that the caller may see, with their checks and the host's
+    checks."""
     local = request.agent.local
     services = [
         one

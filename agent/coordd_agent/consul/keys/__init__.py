@@ -1,1 +1,1 @@
-"""Keys, over Consul's HTTP API and for the web page."""
+"""The key-value store, for Consul's HTTP API and the web UI."""

@@ -1,7 +1,7 @@
-"""/v1/kv: keys and values, and Consul's locks on keys. /v1/coordd/keys: names of keys for the web page.
+"""/v1/kv: keys, values and Consul's locks on keys. /v1/coordd/keys: key names for the web UI.
 
-There may be millions of keys. So pages of names are limited, and so is what the servers look through,
-in steps between which others get their turns.
+There may be millions of keys. So listings are paginated, and the servers scan in bounded chunks,
+which lets other requests run in between.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
@@ -57,9 +57,9 @@ def _key(request: Request) -> str:
 
 
 def _by_path(run: _Run) -> _Run:
-    """Let an endpoint take paths with empty parts. If the key `a//b` exists, or some key below it
-    for `recurse` and `keys`, that is meant. Otherwise the client is redirected to `a/b`, as in
-    Consul."""
+    """Let an endpoint accept paths with empty segments. The path `a//b` is used as sent if that key
+    exists, or for `recurse` and `keys` if a key has that prefix. Otherwise the client is redirected
+    to `a/b`, as in Consul."""
 
     async def look(request: Request, moved: Answer) -> Outcome:
         key, below = _key(request), request.has("recurse") or request.has("keys")
@@ -152,8 +152,8 @@ def _delete(request: Request) -> Write[bool] | Awaitable[Answer[bool]]:
 
 
 async def _delete_tree(request: Request, prefix: str, until: int) -> Answer:
-    """Delete all keys that begin so, some thousand with each command, so that others get their
-    turns. With `until`, keys that were written after this index stay."""
+    """Delete all keys with this prefix, a few thousand per command so that other writes are not
+    starved. With `until`, keys written after that index are kept."""
     while not _ok(await request.cluster.write(KvDeleteTree(prefix, in_parts=True, until=until))):
         request.cluster.allow(_PART_S)
     return Answer(True)
@@ -177,17 +177,19 @@ _RECURSE = Parameter("recurse", "All keys that begin so", "boolean")
 
 _SEPARATOR = "/"
 _LAST = "\U0010ffff"
-"""The last character of Unicode: behind a folder's name, it sorts after all keys in the folder."""
+"""The highest Unicode character. Appended to a prefix, it sorts after all keys with that prefix."""
 _KEYS, _MAX_KEYS = 500, 50_000
 _MAX_PAGES = 25
-"""A search by `containing` looks at so many pages of keys, of which each has some thousand."""
+"""How many pages a `containing` search scans. A page has a few thousand keys."""
 
 
 async def _names(request: Request) -> Answer:
-    """Return the first names of keys and folders with a prefix. The keys in a folder are skipped.
-    With `containing`, the servers look through all keys that the token may read, a page with each
-    request, so that others get their turns. `Unsearched` says that some keys were left. Raises:
-    HttpError if a server is too old to search."""
+    """Return the first key and directory names under a prefix, without descending into directories.
+
+    With `containing`, the servers scan all keys that the token may read, one page per request so
+    that other requests are not starved. `Unsearched` means that the scan was incomplete. Raises:
+    HttpError if a server is too old to search.
+    """
     limit = min(number(request.first("limit")), _MAX_KEYS) if request.has("limit") else _KEYS
     text = request.first("containing")
     query = KvList(request.first("prefix"), True, _SEPARATOR, after="", containing=text)
@@ -207,14 +209,14 @@ async def _names(request: Request) -> Answer:
         last = page.keys[-1] if page.keys else ""
         after = max(page.next, last + _LAST) if last.endswith(_SEPARATOR) else page.next
         page = (await request.cluster.read(msgspec.structs.replace(query, after=after))).value
-    keys = list(names)  # names with bytes that are not UTF-8 stay as they are: the page asks for keys by these names
+    keys = list(names)  # names with invalid UTF-8 are left unchanged, because the web UI requests keys by these names
     shown = {"Keys": keys[:limit], "More": len(keys) > limit} | ({"Unsearched": unsearched} if text else {})
     return Answer(shown, headers={INDEX: str(max(1, found.index))})
 
 
 async def _count(request: Request) -> Answer:
-    """Count the keys in a folder, up to some hundred thousand. The reply's index tells them from
-    keys that are written later (`until` of DELETE /v1/kv)."""
+    """Count the keys with a prefix, up to a few hundred thousand. The reply's index distinguishes
+    them from keys written later (`until` of DELETE /v1/kv)."""
     query = KvList(request.first("prefix"), True, after="")
     found = await request.cluster.read(query)
     page, count, pages = found.value, 0, 1

@@ -70,10 +70,11 @@ class TxnOp(msgspec.Struct, rename="pascal"):
 
 class Operation(NamedTuple):
     steps: tuple[tuple[Step, str], ...] = ()
-    """The steps, each with the text for its failure. If the text is "", the cluster's own is used."""
+    """The steps, each with its error message. If the message is "", the cluster's message is
+    used."""
     writes: bool = True
     fault: str = ""
-    """Why the transaction is refused before any step is tried, or ""."""
+    """Why the transaction is rejected before any step runs, or ""."""
 
 
 def operation(given: TxnOp) -> Operation:
@@ -151,7 +152,8 @@ def _decoded(value: str) -> bytes:
 
 
 def _fault_at(text: str) -> int:
-    """Return the position that Go names: of an incomplete group of four the first byte."""
+    """Return the error position that Go reports. For an incomplete group of four, that is its first
+    byte."""
     end = next((place for place, sign in enumerate(text) if sign not in _BASE64), len(text))
     if end == len(text):
         return end - end % 4

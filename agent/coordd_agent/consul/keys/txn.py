@@ -1,4 +1,4 @@
-"""/v1/txn: operations on keys, nodes, services and checks that take effect together or not at all."""
+"""/v1/txn: atomic transactions on keys, nodes, services and checks."""
 
 import re
 from contextlib import suppress
@@ -81,7 +81,7 @@ def _operations(request: Request) -> list[Operation]:
 
 
 async def _read(request: Request, operations: list[Operation], steps: tuple[Step, ...], faults: list[Json]) -> Answer:
-    """Answer a transaction that changes nothing by a query. The document also tells about the read."""
+    """Run a read-only transaction as a query. The response body includes the query metadata."""
     options = read_options(request.parameters)
     body = Read(ReadTransaction(steps), options.consistency, options.max_stale_ms)
     found = request_types.expect(await request.cluster.request(body), ReadResult)
@@ -103,7 +103,7 @@ async def _read(request: Request, operations: list[Operation], steps: tuple[Step
 
 
 def _reason(result: Transacted) -> dict[str, str]:
-    """Return a header with the right that the token lacks, for the first step that was denied."""
+    """Return a header that names the missing permission of the first denied step."""
     text = next((one.text for one in result.errors if one.code == "denied"), "")
     return {REASON: text[:_LONGEST_REASON]} if text else {}
 
@@ -139,7 +139,7 @@ def _failed(errors: list[Json]) -> dict[str, Json]:
 
 def _what(error: StepError, text: str) -> str:
     if error.code == "denied":
-        return "Permission denied"  # no more, as in Consul: the header of `_reason` has the rest
+        return "Permission denied"  # Consul says no more than this; the header from `_reason` has the details
     if text:
         return text
     return _SESSION.sub(lambda found: unknown_session(found[1]), error.text)

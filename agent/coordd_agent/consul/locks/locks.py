@@ -1,11 +1,10 @@
-"""/v1/coordd/locks: who holds which lock, also those taken through Consul's API, and the way to free
-one.
+"""/v1/coordd/locks: lists lock holders, including those of Consul's API, and force-releases locks.
 
     PUT /v1/coordd/locks/release    {"Name": "app/leader", "Key": true, "Reason": "its host is down"}
 
-The servers judge both with the caller's token, and the holder learns the reason where its client
-can tell it (`coordd/state/locks/forced_release.py`). The answer is false if nobody holds the lock any
-more, as when two operators free it at once.
+The servers authorize both with the caller's token. The holder receives the reason if its client
+supports that (`coordd/state/locks/forced_release.py`). The response is false if the lock is no
+longer held, as when two operators release it at once.
 """
 
 import msgspec

@@ -18,15 +18,15 @@ from coordd_agent.services.consul_json import Duration, JsonError, parse_duratio
 SECOND, MILLISECOND = 10**9, 10**6
 MIN_TTL_NS, LONGEST_TTL_NS = 10 * SECOND, 86_400 * SECOND
 _LONGEST_NS = (1 << 63) - 1
-"""The longest lock delay that programs in Go can read. Other clients may set a longer one, which
-has the effect of a minute, and is shown as this."""
+"""The longest lock delay that Go programs can parse. Other clients may set a longer one, which acts
+as one minute and is reported as this value."""
 _LOOKUP = "failed session lookup: index error: "
 _DELAY_IN_SECONDS = 1000
 """A lock delay below this number is in seconds, any other in nanoseconds."""
 _UUID_LENGTH, _UUID_HYPHENS = 36, 4
 _NO_NODE = "missing node registration"
 _NOT_NOW = re.compile(f"{_NO_NODE}|missing check .* registration|check .* is in critical state")
-"""Finds errors that may be gone in a moment. They become a 500, so that clients try again."""
+"""Matches transient errors. They become a 500, so that clients retry."""
 
 
 class _ServiceCheck(msgspec.Struct, rename="pascal"):
@@ -76,8 +76,8 @@ async def _create(request: Request) -> Answer[Identity]:
 
 
 async def _write(request: Request, command: CreateSession) -> None:
-    """Create the session. If the node does not exist, its name may be spelled with other upper and
-    lower case letters, and is looked up. Raises: CoorddError."""
+    """Create the session. If the node does not exist, look its name up case-insensitively. Raises:
+    CoorddError."""
     try:
         await request.cluster.write(command)
     except InvalidError as error:
@@ -126,7 +126,8 @@ def _session(found: SessionInfo) -> Session:
 
 
 def _seconds(ttl_ms: int) -> str:
-    """Return a TTL as nearly all clients write it. Only a text that differs from this is stored, to be shown again."""
+    """Format a TTL as nearly all clients do. A client's TTL string is stored only if it differs
+    from this."""
     if not ttl_ms:
         return ""
     return f"{ttl_ms}ms" if ttl_ms % 1000 else f"{ttl_ms // 1000}s"
@@ -152,7 +153,7 @@ def unknown_session(session: str) -> str:
 
 
 def _fault(identity: str) -> str:
-    """Return what is wrong with a UUID, or "". As in Consul, hyphens may stand anywhere."""
+    """Return why a UUID is invalid, or "". As in Consul, hyphens may appear anywhere."""
     digits = identity.replace("-", "")
     if len(identity) != _UUID_LENGTH:
         return f"UUID must be {_UUID_LENGTH} characters"
@@ -187,7 +188,8 @@ async def _renew(request: Request) -> Answer[list[Session]]:
     session = _id(request)
     known = await request.cluster.find(ListSessions(id=session), Sessions)
     try:
-        # Ask also if the session can't be seen or has no TTL: the servers judge first whether the caller may renew it.
+        # Send the request even if the session is not visible or has no TTL: the servers authorize
+        # the renewal first.
         await request.cluster.request(RenewSession(session))
     except NotFoundError as error:
         if not known.sessions or known.sessions[0].ttl_ms:

@@ -92,7 +92,7 @@ async def _transfer(request: Request) -> Answer[schemas.Success]:
 
 
 _SINCE_THE_BEGINNING = 1
-"""The index of settings that nobody has changed. Consul writes its first ones at the start."""
+"""The index of the default settings. Consul writes its initial settings at startup."""
 _HIGHEST_INDEX = (1 << 63) - 1
 
 
@@ -155,7 +155,7 @@ async def _set_settings(request: Request) -> Answer[bool]:
 
 
 def _cas(request: Request) -> int | None:
-    """Return the index that the settings must have, or None if any will do. Raises: HttpError."""
+    """Return the check-and-set index, or None for an unconditional write. Raises: HttpError."""
     if not request.has("cas"):
         return None
     try:
@@ -253,8 +253,8 @@ class _Key(msgspec.Struct, rename="pascal"):
 
 
 def _keyring(request: Request) -> Answer:
-    """Refuse the request: each server and agent has a key pair of its own. Wrong parameters get
-    Consul's errors first."""
+    """Reject the request, because each server and agent has its own key pair. Invalid parameters
+    get Consul's errors first."""
     key = request.decoded(_Key, "Bad request: Request decode failed").key if request.method != "GET" else ""
     if fault := _relay_fault(request.first("relay-factor")) or _local_fault(request):
         raise HttpError(400, f"Bad request: {fault}")

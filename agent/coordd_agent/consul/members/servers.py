@@ -27,7 +27,7 @@ from coordd_agent.consul.metrics import metrics_of_servers
 
 VERSION_S = 0.3
 _LEADER_S = 3.0
-"""Time for the leader to answer. After that each server is asked by itself."""
+"""Timeout for the leader, after which each server is queried directly."""
 
 
 async def _servers(request: Request) -> Answer:
@@ -63,7 +63,8 @@ async def _told_by_leader(request: Request) -> Answer:
 
 
 async def _without_leader(request: Request) -> Answer:
-    """Return the servers that the agent knows, with what each says about itself. `Leader` is empty."""
+    """Return the servers that the agent knows, each with its self-reported state. `Leader` is
+    empty."""
     servers, metrics = request.agent.servers, await metrics_of_servers(request)
     rows, missing = [], []
     for server, known in zip(servers, metrics, strict=True):
@@ -86,7 +87,8 @@ async def _without_leader(request: Request) -> Answer:
 
 
 async def _versions(request: Request, servers: Sequence[ServerInfo]) -> list[str]:
-    """Return each server's version, or "" if it does not answer within 0.3 s: the page waits."""
+    """Return each server's version, or "" after 0.3 s without an answer, because the web UI is
+    waiting."""
 
     async def ask(address: str) -> str:
         with contextlib.suppress(CoorddError, TimeoutError):

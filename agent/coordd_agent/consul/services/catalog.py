@@ -72,7 +72,7 @@ async def _datacenters(request: Request) -> Answer:
             fault_of()
         except HttpError as error:
             faults.append(error.text)
-    if faults:  # Consul complains here, and answers all the same
+    if faults:  # Consul reports an error here, but still answers
         return Answer("".join(faults).encode() + msgspec.json.encode(names), 400, TEXT)
     return Answer(names)
 
@@ -149,7 +149,7 @@ async def _services(request: Request) -> Read[dict[str, list[str]]] | Answer:
 
 
 async def _services_that_fit(request: Request, wanted: dict[str, str], expression: str) -> Answer:
-    """Return the services with an instance that fits, with the tags of those instances."""
+    """Return the services that have a matching instance, with the tags of those instances."""
     keep = await asyncio.to_thread(compiled, "catalog service", expression)
     await entries(request, SERVERS)  # so that the wait also covers the servers' nodes
     listed = await request.cluster.read_as_asked(ListServices(tuple(wanted.items()), instances=True))
@@ -258,7 +258,7 @@ ENDPOINTS = (
         "Names of the datacenters",
         Access("anybody", why="every client needs the name of its datacenter"),
     ),
-    # `general=False`, because the datacenter stands in the body.
+    # `general=False`, because the datacenter is in the body.
     Endpoint(
         "PUT",
         "/v1/catalog/register",

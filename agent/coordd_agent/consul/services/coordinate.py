@@ -1,4 +1,4 @@
-"""/v1/coordinate: coordinates of nodes, which tell the round-trip time between any two."""
+"""/v1/coordinate: network coordinates, which estimate the round-trip time between any two nodes."""
 
 import msgspec
 

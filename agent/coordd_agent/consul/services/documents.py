@@ -28,7 +28,7 @@ _NO_DEFINITION = {
     "Timeout": "0s",
     "DeregisterCriticalServiceAfter": "0s",
 }
-"""The definition of a check that has none, as programs in Go write it."""
+"""An empty check definition, as Go programs serialize it."""
 
 
 _decode_mesh = msgspec.json.Decoder(schemas.StoredMesh).decode
@@ -94,7 +94,7 @@ def check(found: CheckInfo) -> Check:
 
 
 def check_of_health(found: CheckInfo) -> dict[str, Json]:
-    """Return a check as /v1/agent/health shows it: without how the check is made."""
+    """Return a check as /v1/agent/health shows it, without its definition."""
     hidden = {"Type": "", "Interval": "", "Timeout": "", "Definition": _NO_DEFINITION}
     return {**check(found), "ServiceTags": found.service_tags or None, **hidden}
 
@@ -118,8 +118,8 @@ def health_entry(found: HealthEntry, datacenter: str) -> schemas.HealthEntry:
 
 
 def _mesh(found: ServiceInfo) -> Mesh:
-    """Return the service's fields for meshes. They are stored as text that somebody has registered.
-    If that can't be read, it is ignored, or it would break every list."""
+    """Return the service's mesh fields. They are stored as a client-supplied string, which is
+    ignored if it can't be parsed, because it would otherwise break every listing."""
     try:
         return cast(Mesh, {**_NO_MESH, **_decode_mesh(found.mesh)}) if found.mesh else _NO_MESH
     except UNREADABLE:

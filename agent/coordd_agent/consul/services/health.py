@@ -85,8 +85,8 @@ async def _instances(request: Request, *, mesh: bool = False) -> Read[list[schem
 
 
 def _if_passing(request: Request, show: Callable[[Health, bool], Json]) -> Callable[[Health], Json | Answer]:
-    """Return a `show` for `Read` that gets the value of `passing=`. As in Consul, a wrong one is
-    refused after the read."""
+    """Return a `show` for `Read` that receives the value of `passing=`. As in Consul, an invalid
+    value is rejected after the read."""
 
     def shown(found: Health) -> Json | Answer:
         try:
@@ -131,8 +131,8 @@ async def _checks(request: Request, query: ListChecks) -> Read[list[Check]]:
 
 
 def _times(request: Request) -> Read:
-    """Say since when each check has its status. With `service`, these are all checks that decide
-    its health. `Since` is "" for a status from before feature level 7."""
+    """Return when each check last changed status. With `service`, return all checks that determine
+    its health. `Since` is "" for a status set before feature level 7."""
     service, node, status = (request.first(name) for name in ("service", "node", "status"))
 
     def of_service(found: Health) -> Json:

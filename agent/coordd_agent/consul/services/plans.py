@@ -1,13 +1,12 @@
-"""Makes reads cheap that many clients repeat, such as the instances of one service.
+"""Caches for hot reads, such as the instances of one service.
 
-Two things are kept for about a second:
+Two things are cached for about a second:
 
-- A `Plan` for each simple read: the query, and how to show its result. The next request needs
-  no look at path, parameters and rights. Requests at the same time share one read
-  (`cluster/shared_reads.py`) and one reply, and a result that equals the last one is not written as
-  JSON again.
-- The replies to blocking reads (`Plans.written`). A change wakes all clients that wait for
-  it, and they get the same reply.
+- A `Plan` for each simple read: the query, and how to render its result. The next identical request
+  skips routing, parameter parsing and permission checks. Concurrent requests share one read
+  (`cluster/shared_reads.py`) and one reply, and an unchanged result is not encoded as JSON again.
+- The replies to blocking queries (`Plans.written`). A change wakes all waiting clients, and they
+  get the same reply.
 """
 
 import asyncio
@@ -25,12 +24,13 @@ from coordd_agent.requests.dispatch import Requests
 KEPT_S = 1.0
 MAX_PLANS = 1024
 MAX_BYTES, _SMALL_BYTES = 32 * 1024 * 1024, 16 * 1024
-"""Memory for kept replies that are not small. Callers can vary a request to get many copies of one."""
+"""Memory limit for large cached replies. Callers can vary a request to create many copies of one
+reply."""
 
 
 class Plan:
-    """How one read is answered. `show` turns the result, or the error instead of it, into the
-    reply, and must depend on nothing else."""
+    """A prepared read. `show` turns the result or error into the reply, and must depend on nothing
+    else."""
 
     __slots__ = ("_body", "_flight", "_last", "_requests", "_shared", "_show", "_shown", "_token", "on_reply")
 
@@ -46,12 +46,12 @@ class Plan:
         """The reply to the read `_flight`."""
         self._last: ReadResult | CoorddError | None = None
         self._shown: Reply | None = None
-        """The reply that `_last` has given."""
+        """The reply rendered from `_last`."""
         self.on_reply: Callable[[Reply], None] = lambda reply: None
         """Called with each new reply that the plan keeps."""
 
     def answer(self) -> Future[Reply]:
-        """Return the reply that will come. Others may wait for it too. Raises: BusyError."""
+        """Return the future reply, which other requests may share. Raises: BusyError."""
         flight = self._requests.join(self._body, self._token, REQUEST_S)
         if flight is not self._flight:
             self._flight, self._shared = flight, Future()
@@ -66,7 +66,8 @@ class Plan:
 
 
 class Plans:
-    """The plans and finished replies, by all that a reply depends on besides the cluster's state."""
+    """A cache of plans and rendered replies, keyed by everything a reply depends on except the
+    cluster's state."""
 
     def __init__(self) -> None:
         self._plans: dict[Hashable, Plan] = {}
@@ -79,7 +80,7 @@ class Plans:
         return self._plans.get(key)
 
     def put(self, key: Hashable, plan: Plan) -> None:
-        """Keep a plan for a second. If there are too many plans, nothing happens."""
+        """Cache a plan for a second, unless the cache is full."""
         if key not in self._plans and len(self._plans) < MAX_PLANS:
             self._plans[key] = plan
             plan.on_reply = partial(self._count, key)
@@ -104,7 +105,7 @@ class Plans:
         self._bytes -= size
 
     async def written_aside(self, key: Hashable, found: ReadResult, write: Callable[[ReadResult], Reply]) -> Reply:
-        """Return a reply as `written` does, but write it in a thread, because that takes long."""
+        """Like `written`, but render the reply in a thread because that is slow."""
         known = self._slow.get(key)
         if known is None or known[0] is not found:
             known = self._slow[key] = found, asyncio.create_task(self.aside.run(write, found))
@@ -116,8 +117,8 @@ class Plans:
             del self._slow[key]
 
     def written(self, key: Hashable, found: ReadResult, write: Callable[[ReadResult], Reply]) -> Reply:
-        """Return the reply to a blocking read. All clients that a change has woken share the result
-        `found`, and `write` is called only for the first of them."""
+        """Return the reply to a blocking query. All clients woken by one change share the same
+        result, and `write` is called only for the first of them."""
         known = self._written.get(key)
         if known is not None and known[0] is found:
             return known[1]

@@ -194,7 +194,7 @@ def _hash(request: Request, token: str) -> bytes:
 
 
 async def _write(request: Request, command: PutPreparedQuery) -> None:
-    """Store a query. What the cluster refuses is a 500, as in Consul."""
+    """Store a query. A rejection by the cluster becomes a 500, as in Consul."""
     try:
         await request.cluster.write(command)
     except RequestError as error:
@@ -292,7 +292,7 @@ async def _execute(request: Request) -> Read[schemas.QueryResult]:
 
 
 async def _failover(request: Request, found: PreparedQueryInfo) -> Failover | None:
-    """Ask the other datacenters that a query names, if it finds nothing here."""
+    """Fail over to the datacenters that the query names, if it has no local results."""
     health = await request.cluster.find(instances_query(found), Health)
     if chosen(found.query, health):
         return None
@@ -300,7 +300,7 @@ async def _failover(request: Request, found: PreparedQueryInfo) -> Failover | No
 
 
 def _limit(request: Request) -> int:
-    """Return the greatest number of instances, or 0 for any. Raises: HttpError."""
+    """Return the maximum number of instances, or 0 for unlimited. Raises: HttpError."""
     try:
         return parse_int(request.first("limit") or "0")
     except JsonError as error:
@@ -328,7 +328,7 @@ async def _explain(request: Request) -> Read[schemas.QueryExplanation]:
 
 
 def _about(request: Request) -> schemas.AboutRead:
-    """Return what Consul tells about the read in the document itself, besides the headers."""
+    """Return the query metadata that Consul includes in the body as well as in the headers."""
     return {
         "Index": 0,
         "LastContact": 0,

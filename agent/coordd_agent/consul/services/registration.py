@@ -121,7 +121,7 @@ def deregister_command(given: Deregistration) -> Deregister:
 
 
 def uuid_fault(text: str) -> str:
-    """Return what is wrong with a UUID, or "". An empty text is allowed."""
+    """Return why a UUID is invalid, or "". An empty string is allowed."""
     if text and len(text) != _UUID_LENGTH:
         return "uuid string is wrong length"
     return "uuid is improperly formatted" if text and not is_id(text) else ""
@@ -134,7 +134,7 @@ def described_service(given: Service) -> dict[str, Any]:
         raise HttpError(400, "Must provide service name with ID")
     if is_unspecified(service.address):
         raise HttpError(400, "Invalid service address")
-    if weights_fault(service):  # Consul takes any weights here, and goes on without impossible ones
+    if weights_fault(service):  # Consul accepts any weights here, and ignores invalid ones
         service = msgspec.structs.replace(service, weight_passing=1, weight_warning=1)
     details = ServiceDetails(service.id, given.kind, _mesh_for(given, service), _mesh(given, described))
     return {

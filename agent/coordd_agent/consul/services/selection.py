@@ -1,4 +1,4 @@
-"""Selects and sorts the items in lists of the catalog and of health."""
+"""Filters and sorts the items of catalog and health listings."""
 
 import asyncio
 from collections.abc import Callable, Iterable, Mapping

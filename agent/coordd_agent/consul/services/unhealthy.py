@@ -1,7 +1,7 @@
-"""/v1/coordd/troubles: nodes and services that are not healthy, for the web page.
+"""/v1/coordd/troubles: unhealthy nodes and services, for the web UI.
 
-All requests at the same time share one answer. One with an `index` waits until any check changes,
-or the list of service instances: some have no checks.
+Concurrent requests share one response. A blocking query waits for a change to any check or to the
+list of service instances, because some instances have no checks.
 """
 
 import asyncio
@@ -30,8 +30,8 @@ from coordd_agent.consul.replies import about_read
 from coordd_agent.consul.services.selection import instances_of
 
 _TOGETHER_S = 0.5
-"""Requests that a change has woken wait for the next multiple of this time, and share one read. So
-an agent asks at most twice a second for each token."""
+"""Requests woken by a change wait for the next multiple of this interval and share one read. So an
+agent queries at most twice a second per token."""
 _MOST = 200
 """How many nodes, and how many services, are read one by one from servers of an earlier version.
 The status of further services comes from their checks alone."""
@@ -41,7 +41,7 @@ async def _troubles(request: Request) -> Answer:
     changed = await _next_change(request)
     if read_options(request.parameters).index:
         await asyncio.sleep(-time.monotonic() % _TOGETHER_S)
-        request.cluster.allow(REQUEST_S)  # the wait has used up what there was
+        request.cluster.allow(REQUEST_S)  # the wait has used up the deadline
     found = (await request.cluster.find(ListServices(troubles=True), ServiceNames)).troubles
     if found is None:
         found = await _of_older_servers(request)
@@ -66,7 +66,7 @@ async def _troubles(request: Request) -> Answer:
 
 
 async def _of_older_servers(request: Request) -> Troubles:
-    """Put the answer together from single reads, for servers of an earlier version."""
+    """Assemble the response from individual reads, for servers of an earlier version."""
     nodes: dict[str, list[CheckInfo]] = {}
     services: dict[str, list[CheckInfo]] = {}
     for status in ("critical", "warning"):
@@ -97,7 +97,8 @@ async def _services_on(request: Request, nodes: Iterable[str]) -> set[str]:
 
 
 def _counts(one: CheckInfo) -> bool:
-    """Return whether the check decides if an instance serves. One of its node does only while it is critical."""
+    """Return whether the check affects an instance's health. A node check does so only while it is
+    critical."""
     return bool(one.check.service_id) or one.check.status == "critical"
 
 
