@@ -17,13 +17,15 @@ async def _datacenters(request: Request) -> Answer:
     joined = (await request.cluster.ask(DatacentersRequest(groups=True), Datacenters)).joined
     if not joined:
         return Answer({"Datacenters": [], "Copies": []})
-    groups = {one.name for one in (await request.cluster.find(ListGroups(), Groups)).groups}
+    groups = {group.name for group in (await request.cluster.find(ListGroups(), Groups)).groups}
     copies = (await request.cluster.find(ListCopies(), Copies)).copies
     is_operator = (await request.cluster.authorizer()).allows("operator", "", "read")
     return Answer(
         {
-            "Datacenters": [_datacenter(one, is_operator) | {"Group": one.name in groups} for one in joined],
-            "Copies": [_copy(one) for one in copies],
+            "Datacenters": [
+                _datacenter(datacenter, is_operator) | {"Group": datacenter.name in groups} for datacenter in joined
+            ],
+            "Copies": [_copy(mirror) for mirror in copies],
         }
     )
 
@@ -50,7 +52,5 @@ def _copy(one: CopyInfo) -> Json:
 
 
 ENDPOINTS = (
-    Endpoint(
-        "GET", "/v1/coordd/datacenters", _datacenters, "Joined datacenters and groups, and what is copied between them"
-    ),
+    Endpoint("GET", "/v1/coordd/datacenters", _datacenters, "Joined datacenters, Raft groups and their mirrors"),
 )

@@ -152,7 +152,7 @@ def _stream(request: Request) -> Answer:
 
 async def _servers(request: Request) -> Answer:
     """Return the metrics of all servers, which have no HTTP port."""
-    names = [server_name(one.id) for one in request.agent.servers]
+    names = [server_name(server.id) for server in request.agent.servers]
     return _text(exposition("coordd", dict(zip(names, await metrics_of_servers(request), strict=True)), label="name"))
 
 
@@ -169,7 +169,7 @@ async def metrics_of_servers(request: Request) -> list[Metrics]:
             return {"up": False}
         return {"up": True, **info.figures}
 
-    return await asyncio.gather(*(ask(one.client_address) for one in request.agent.servers))
+    return await asyncio.gather(*(ask(server.client_address) for server in request.agent.servers))
 
 
 # --- targets ------------------------------------------------------------------------------------------------------------
@@ -231,13 +231,13 @@ def _label_name(name: str) -> str:
 
 
 ENDPOINTS = (
-    Endpoint("GET", "/metrics", _metrics, "Figures of this agent for Prometheus", READ),
-    Endpoint("GET", "/metrics/servers", _servers, "Figures of the cluster's servers for Prometheus"),
+    Endpoint("GET", "/metrics", _metrics, "Agent metrics for Prometheus", READ),
+    Endpoint("GET", "/metrics/servers", _servers, "Server metrics for Prometheus"),
     Endpoint(
         "GET",
         "/v1/agent/metrics",
         _agent_metrics,
-        "Figures of this agent",
+        "Agent metrics",
         READ,
         parameters=(Parameter("format", "`prometheus` for Prometheus' text format"),),
     ),

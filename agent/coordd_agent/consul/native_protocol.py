@@ -34,16 +34,16 @@ async def _request(request: Request) -> Answer:
     if has_too_many_values(request.body):
         raise HttpError(400, f"more than {MAX_VALUES} values in one request")
     try:
-        asked = decode_local_request(request.body)
+        payload = decode_local_request(request.body)
     except TransportError as error:
         raise HttpError(400, str(error)) from error
-    if isinstance(asked.body, _BOUND):
-        raise HttpError(400, f"{type(asked.body).__name__} can't be asked for over HTTP")
+    if isinstance(payload.body, _BOUND):
+        raise HttpError(400, f"{type(payload.body).__name__} can't be asked for over HTTP")
     try:
-        reply = await _reply(request, asked)
+        reply = await _reply(request, payload)
     except CoorddError as error:
         reply = error_reply(error)
-    return Answer(encode_reply(Reply(asked.id, reply)), content_type="application/octet-stream")
+    return Answer(encode_reply(Reply(payload.id, reply)), content_type="application/octet-stream")
 
 
 async def _reply(request: Request, asked: LocalRequest) -> ReplyBody:

@@ -124,8 +124,8 @@ class Routes:
             return None
         for prefix in self._prefixes(path):
             for shape in self._shapes.get(prefix, ()):
-                if found := shape.pattern.fullmatch(path):
-                    return Route(shape.methods, found.groups())
+                if match := shape.pattern.fullmatch(path):
+                    return Route(shape.methods, match.groups())
         return None
 
     def has_below(self, path: str) -> bool:

@@ -28,7 +28,7 @@ _HEADERS = {
     "Referrer-Policy": "no-referrer",
     "Cache-Control": "no-cache",
 }
-_OPEN = Access("anybody", why="the page holds no data; what it asks for is judged with the visitor's token")
+_OPEN = Access("anybody", why="the web UI holds no data; its requests are authorized with the user's token")
 
 
 def _file(request: Request) -> Answer:
@@ -59,6 +59,6 @@ def _root(request: Request) -> Answer:
 
 
 ENDPOINTS = (
-    Endpoint("GET", "/", _root, "Shows that an agent is here, or leads to the web page", _OPEN),
-    Endpoint("GET", "/ui/{file*}", _file, "The web page", _OPEN),
+    Endpoint("GET", "/", _root, "Identify the agent, or redirect to the web UI", _OPEN),
+    Endpoint("GET", "/ui/{file*}", _file, "The web UI", _OPEN),
 )

@@ -1,1 +1,1 @@
-"""The web page: plain modules without a build step. `app.js` is the beginning."""
+"""The web UI: plain JavaScript modules without a build step. `app.js` is the entry point."""

@@ -40,7 +40,7 @@ export function locks(main, _, tell, signal) {
       ? "This ends the holder's session, with all that it holds."
       : "What the holder still writes under the lock is refused. The next one gets the lock when the holder has stopped.";
     const text = `This takes the lock ${name} from its holder: ${who(Holder)}. ${effect}`;
-    propose({ text, fields: [labelled("Reason, which the holder is told", reason)], action: "Free the lock", danger: true, act, signal });
+    propose({ text, fields: [labelled("Reason (sent to the holder)", reason)], action: "Free the lock", danger: true, act, signal });
   }
   const draw = () => held && locks.show(held.map((one) => ({ name: one.Name, key: one.Key, holder: who(one.Holder), waiters: one.Waiters.map(who) })));
   const takeSessions = (found) => {

@@ -96,7 +96,7 @@ function section(kind) {
     more.replaceChildren();
     if (items.length > MOST) more.append(h("a", { href: `#/${kind}?${new URLSearchParams({ filter: text })}` }, `All ${items.length.toLocaleString()}`));
     if (More) more.append("There are more: type more of the name.");
-    if (Unsearched) more.append("There are very many keys, and only the first were looked at. Go to their folder to see others.");
+    if (Unsearched) more.append("There are too many keys to search them all. Open their directory to see more.");
   };
   return { element, show };
 }

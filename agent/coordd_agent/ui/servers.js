@@ -38,7 +38,7 @@ function elsewhere(tell, signal) {
   });
   const copies = new Rows({
     labelled: true,
-    columns: ["Copied keys", "State", "Written in", "Last contact"],
+    columns: ["Mirrored keys", "State", "Written in", "Last contact"],
     id: (one) => one.prefix,
     row: (one) => [one.prefix || "all keys", badge(one.fails ? "critical" : "passing", one.state), one.written, fixed(one.heard)],
   });

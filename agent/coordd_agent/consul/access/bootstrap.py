@@ -38,10 +38,12 @@ class _Asked(msgspec.Struct, rename="pascal"):
 
 async def _bootstrap(request: Request) -> Answer:
     """Create the first management token, and the key that encrypts the secrets of all tokens."""
-    given = request.decoded(_Bootstrap, "Bad request: Request decode failed") if request.body.strip() else _Bootstrap()
-    if given.bootstrap_secret and not is_id(given.bootstrap_secret):
+    payload = (
+        request.decoded(_Bootstrap, "Bad request: Request decode failed") if request.body.strip() else _Bootstrap()
+    )
+    if payload.bootstrap_secret and not is_id(payload.bootstrap_secret):
         raise HttpError(400, "Bad request: BootstrapSecret must be a UUID")
-    accessor, secret = str(uuid.uuid4()), given.bootstrap_secret or str(uuid.uuid4())
+    accessor, secret = str(uuid.uuid4()), payload.bootstrap_secret or str(uuid.uuid4())
     command = first_token(accessor, secret, "Bootstrap Token (Global Management)")
     try:
         index = (await request.cluster.write(command)).index
@@ -71,12 +73,12 @@ def _replication(request: Request) -> Answer:
 
 async def _authorize(request: Request) -> Answer:
     """Return for each action in the body whether the caller's token allows it."""
-    asked = request.decoded(list[_Asked], "Bad request: Failed to decode request body")
-    if len(asked) > _MAX_CHECKS:
+    payload = request.decoded(list[_Asked], "Bad request: Failed to decode request body")
+    if len(payload) > _MAX_CHECKS:
         raise HttpError(400, f"Bad request: Refusing to process more than {_MAX_CHECKS} authorizations at once")
     authorizer = await request.cluster.authorizer()
     answers = []
-    for one in asked:
+    for one in payload:
         segment = {"Segment": one.segment} if one.segment else {}
         answers.append({"Resource": one.resource, **segment, "Access": one.access, "Allow": _allows(authorizer, one)})
     return Answer(answers)
@@ -132,7 +134,13 @@ ENDPOINTS = (
         "State of replication from another datacenter",
         access=Access("anybody", why="it says that there is none"),
     ),
-    Endpoint("POST", "/v1/internal/acl/authorize", _authorize, "What the caller's token may do", takes=list[_Asked]),
+    Endpoint(
+        "POST",
+        "/v1/internal/acl/authorize",
+        _authorize,
+        "Check the permissions of the caller's token",
+        takes=list[_Asked],
+    ),
     Endpoint(
         "GET",
         "/v1/coordd/why",

@@ -75,7 +75,7 @@ async def expanded(request: Request, token: TokenInfo) -> dict[str, Json]:
     explained = await request.cluster.find(ExplainTokens(token.accessor), ExplainedTokens)
     return {
         "ExpandedPolicies": list(policies.values()),
-        "ExpandedRoles": [role_document(one) for one in roles],
+        "ExpandedRoles": [role_document(role) for role in roles],
         "NamespaceDefaultPolicies": None,
         "NamespaceDefaultRoles": None,
         "AgentACLDefaultPolicy": explained.default,
@@ -88,8 +88,8 @@ async def may_write_acl(request: Request, grants: Grants, roles: Sequence[str]) 
     """Return whether these grants and role ids allow writing ACLs, and therefore reading all
     secrets."""
     _, granted, policies = await _permissions_of(request, grants, roles)
-    rules = [text for one in granted for _, text in identity_rules(one)]
-    rules += [one.rules for one in policies if one.here]
+    rules = [text for grant_set in granted for _, text in identity_rules(grant_set)]
+    rules += [policy.rules for policy in policies if policy.here]
     return Authorizer([parse_rules(text) for text in rules]).allows("acl", "", "write")
 
 
@@ -98,10 +98,10 @@ async def _permissions_of(
 ) -> tuple[list[RoleInfo], list[Grants], list[PolicyInfo]]:
     """Return the roles with these ids, the given grants with those of the roles, and their
     policies."""
-    own = [one for one in await stored_roles(request) if one.id in roles]
+    own = [role for role in await stored_roles(request) if role.id in roles]
     granted = [grants, *(one.grants for one in own)]
-    stored = {one.name: one for one in await stored_policies(request)}
-    names = dict.fromkeys(name for one in granted for name in one.policies)
+    stored = {policy.name: policy for policy in await stored_policies(request)}
+    names = dict.fromkeys(name for grant_set in granted for name in grant_set.policies)
     found = (stored.get(name) or built_in(name) for name in names)
     return own, granted, [one for one in found if one is not None]
 

@@ -91,7 +91,7 @@ def _method(one: AuthMethodInfo, *, listed: bool = False) -> dict[str, Json]:
 
 
 def _methods(request: Request) -> Read:
-    return Read(ListAuthMethods(), lambda found: [_method(one, listed=True) for one in found.methods])
+    return Read(ListAuthMethods(), lambda found: [_method(method, listed=True) for method in found.methods])
 
 
 async def _known(request: Request, name: str) -> AuthMethodInfo | None:
@@ -112,19 +112,19 @@ def _named(request: Request, argument: str, what: str) -> str:
 async def _put_method(request: Request) -> Answer:
     """Create or update an auth method, whose name may be in the path or in the body."""
     name = request.arguments.get("name", "")
-    given = body(request, _Method, "AuthMethod")
-    if name and given.name not in ("", name):
+    payload = body(request, _Method, "AuthMethod")
+    if name and payload.name not in ("", name):
         raise HttpError(400, "Bad request: AuthMethod Name in URL and payload do not match")
-    given.name = given.name or name
-    if not given.name:
+    payload.name = payload.name or name
+    if not payload.name:
         raise HttpError(400, "Invalid Auth Method: no Name is set")
-    if not _METHOD_NAME.fullmatch(given.name):
+    if not _METHOD_NAME.fullmatch(payload.name):
         raise HttpError(400, "Invalid Auth Method: invalid Name. Only alphanumeric characters, '-' and '_' are allowed")
-    if not given.type and await _known(request, given.name) is not None:
-        given.type = KIND
-    if given.type != KIND:
+    if not payload.type and await _known(request, payload.name) is not None:
+        payload.type = KIND
+    if payload.type != KIND:
         raise HttpError(400, f"Invalid Auth Method: Type should be one of: [{KIND}]")
-    return await _set_method(request, given)
+    return await _set_method(request, payload)
 
 
 async def _set_method(request: Request, given: _Method) -> Answer:
@@ -154,8 +154,8 @@ async def _set_method(request: Request, given: _Method) -> Answer:
         config,
     )
     await request.cluster.write(command)
-    found = await _known(request, given.name)
-    return Answer(_method(found)) if found is not None else ABSENT
+    result = await _known(request, given.name)
+    return Answer(_method(result)) if result is not None else ABSENT
 
 
 async def _delete_method(request: Request) -> Answer:
@@ -182,7 +182,7 @@ def _rule(one: BindingRuleInfo) -> dict[str, Json]:
 
 def _rules(request: Request) -> Read:
     method = request.first("authmethod")
-    return Read(ListBindingRules(), lambda found: [_rule(one) for one in found.rules if method in ("", one.method)])
+    return Read(ListBindingRules(), lambda found: [_rule(rule) for rule in found.rules if method in ("", rule.method)])
 
 
 async def _known_rule(request: Request, rule: str) -> BindingRuleInfo | None:
@@ -191,31 +191,31 @@ async def _known_rule(request: Request, rule: str) -> BindingRuleInfo | None:
 
 def _one_rule(request: Request) -> Read:
     rule = _named(request, "id", "binding rule ID").lower()
-    if fault := lookup_fault("binding rule", rule):
-        raise HttpError(400, fault, read=True)
+    if problem := lookup_fault("binding rule", rule):
+        raise HttpError(400, problem, read=True)
     return Read(ListBindingRules(rule), lambda found: _rule(found.rules[0]) if found.rules else ABSENT)
 
 
 async def _create_rule(request: Request) -> Answer:
-    given = body(request, _Rule, "BindingRule")
-    if given.id:
+    payload = body(request, _Rule, "BindingRule")
+    if payload.id:
         raise HttpError(400, "Bad request: BindingRule ID in URL and payload do not match")
-    return await _set_rule(request, str(uuid.uuid4()), given)
+    return await _set_rule(request, str(uuid.uuid4()), payload)
 
 
 async def _change_rule(request: Request) -> Answer:
     if not (rule := request.arguments["id"].lower()):
         return await _create_rule(request)
-    given = body(request, _Rule, "BindingRule")
-    if given.id.lower() not in ("", rule):
+    payload = body(request, _Rule, "BindingRule")
+    if payload.id.lower() not in ("", rule):
         raise HttpError(400, "Bad request: BindingRule ID in URL and payload do not match")
     old = await _known_rule(request, rule)
     if old is None:
         raise HttpError(404, f"cannot find binding rule {rule}")
-    if given.auth_method not in ("", old.method):
+    if payload.auth_method not in ("", old.method):
         raise HttpError(400, "the AuthMethod field of an Binding Rule is immutable")
-    given.auth_method = old.method
-    return await _set_rule(request, rule, given)
+    payload.auth_method = old.method
+    return await _set_rule(request, rule, payload)
 
 
 async def _set_rule(request: Request, rule: str, given: _Rule) -> Answer:
@@ -240,8 +240,8 @@ async def _set_rule(request: Request, rule: str, given: _Rule) -> Answer:
     await request.cluster.write(
         AclSetBindingRule(rule, given.auth_method, kind, given.bind_name, given.selector, given.description)
     )
-    found = await _known_rule(request, rule)
-    return Answer(_rule(found)) if found is not None else ABSENT
+    result = await _known_rule(request, rule)
+    return Answer(_rule(result)) if result is not None else ABSENT
 
 
 async def _delete_rule(request: Request) -> Answer:
@@ -256,12 +256,12 @@ async def _delete_rule(request: Request) -> Answer:
 
 
 async def _log_in(request: Request) -> Answer:
-    given = request.decoded(_Login, "Bad request: Failed to decode request body")
+    payload = request.decoded(_Login, "Bad request: Failed to decode request body")
     accessor, secret = str(uuid.uuid4()), str(uuid.uuid4())
-    meta = f": {json.dumps(given.meta, sort_keys=True)}" if given.meta else ""
+    meta = f": {json.dumps(payload.meta, sort_keys=True)}" if payload.meta else ""
     login = Login(
-        given.auth_method,
-        given.bearer_token.encode(),
+        payload.auth_method,
+        payload.bearer_token.encode(),
         accessor,
         hash_of(secret),
         f"token created via login{meta}"[:256],
@@ -273,10 +273,10 @@ async def _log_in(request: Request) -> Answer:
         raise HttpError(401, "ACL support disabled") from error
     if isinstance(reply, Written) and isinstance(reply.result, Failure):
         raise HttpError(500, reply.result.text)
-    found = (await request.cluster.read_as(secret, OwnToken())).value
-    if not isinstance(found, Tokens) or not found.tokens:
+    result = (await request.cluster.read_as(secret, OwnToken())).value
+    if not isinstance(result, Tokens) or not result.tokens:
         raise HttpError(403, NOT_FOUND)
-    return Answer(token_document(found.tokens[0], secret))
+    return Answer(token_document(result.tokens[0], secret))
 
 
 async def _log_out(request: Request) -> Answer:
@@ -304,7 +304,7 @@ ENDPOINTS = (
         "GET",
         "/v1/acl/binding-rules",
         _rules,
-        "What logins give",
+        "List binding rules",
         parameters=(Parameter("authmethod", "Those of this auth method"),),
     ),
     Endpoint("PUT", "/v1/acl/binding-rule", _create_rule, "Create a binding rule", ACL_WRITE, takes=_Rule),

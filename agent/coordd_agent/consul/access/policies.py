@@ -40,7 +40,7 @@ def _policies(request: Request) -> Read[list[AclPolicyInList]]:
 
     def show(found: Policies) -> Json:
         management = built_in(GLOBAL_MANAGEMENT)
-        return [_in_list(policy_document(one)) for one in (management, *found.policies) if one is not None]
+        return [_in_list(policy_document(policy)) for policy in (management, *found.policies) if policy is not None]
 
     return Read(ListPolicies(), show)
 
@@ -54,7 +54,9 @@ def _policy_by_id(request: Request) -> Read[AclPolicy]:
     policy = _id(request, "policy")
 
     def show(found: Policies) -> Json:
-        return _one_policy(built_in(policy) or next((one for one in found.policies if one.id == policy), None))
+        return _one_policy(
+            built_in(policy) or next((policy_info for policy_info in found.policies if policy_info.id == policy), None)
+        )
 
     return Read(ListPolicies(), show)
 
@@ -73,36 +75,36 @@ def _one_policy(one: PolicyInfo | None) -> Json:
 def _id(request: Request, what: str) -> str:
     if not (identity := request.arguments["id"].lower()):
         raise HttpError(400, f"Bad request: Missing {what} ID")
-    if fault := lookup_fault(what, identity):
-        raise HttpError(400, fault, read=True)
+    if problem := lookup_fault(what, identity):
+        raise HttpError(400, problem, read=True)
     return identity
 
 
 async def _create_policy(request: Request) -> Answer[AclPolicy]:
-    given = body(request, AclPolicy, "Policy")
-    if given.id:
+    payload = body(request, AclPolicy, "Policy")
+    if payload.id:
         raise HttpError(400, "Bad request: Cannot specify the ID when creating a new policy")
-    _check_name("Policy", given.name)
+    _check_name("Policy", payload.name)
     known = await _known_policies(request)
-    if named(known.values(), given.name) is not None or builtin(given.name.lower()) is not None:
-        raise HttpError(400, f'Invalid Policy: A Policy with Name "{given.name}" already exists')
-    return await _set_policy(request, str(uuid.uuid4()), given)
+    if named(known.values(), payload.name) is not None or builtin(payload.name.lower()) is not None:
+        raise HttpError(400, f'Invalid Policy: A Policy with Name "{payload.name}" already exists')
+    return await _set_policy(request, str(uuid.uuid4()), payload)
 
 
 async def _change_policy(request: Request) -> Answer[AclPolicy]:
     """Change a policy, or create one if the path has no id, as in Consul."""
     if not request.arguments["id"]:
         return await _create_policy(request)
-    given = body(request, AclPolicy, "Policy")
-    policy = _id_to_change(request, "Policy", given)
+    payload = body(request, AclPolicy, "Policy")
+    policy = _id_to_change(request, "Policy", payload)
     if (fixed := built_in(policy)) is not None:
-        return _unchanged(fixed, given)
+        return _unchanged(fixed, payload)
     known = await _known_policies(request)
     if policy not in known:
         raise HttpError(404, f"cannot find policy {policy}")
-    if _is_taken(known.values(), given.name, policy) or builtin(given.name.lower()) is not None:
-        raise HttpError(400, f'Invalid Policy: A policy with name "{given.name}" already exists')
-    return await _set_policy(request, policy, given)
+    if _is_taken(known.values(), payload.name, policy) or builtin(payload.name.lower()) is not None:
+        raise HttpError(400, f'Invalid Policy: A policy with name "{payload.name}" already exists')
+    return await _set_policy(request, policy, payload)
 
 
 def _unchanged(fixed: PolicyInfo, given: AclPolicy) -> Answer:
@@ -143,7 +145,7 @@ def _is_taken(known: Iterable[PolicyInfo | RoleInfo], name: str, own: str) -> bo
 
 
 async def _known_policies(request: Request) -> dict[str, PolicyInfo]:
-    return {one.id: one for one in await stored_policies(request)}
+    return {policy.id: policy for policy in await stored_policies(request)}
 
 
 async def _set_policy(request: Request, policy: str, given: AclPolicy) -> Answer:
@@ -199,10 +201,12 @@ def _preview(request: Request) -> Answer:
     """Return the policy that a template gives with these variables, without storing it."""
     name = request.arguments["name"]
     template = _template(name)
-    given = body(request, AclTemplateVariables, "Templated Policy") if request.body.strip() else AclTemplateVariables()
-    if template.named and not given.name:
+    payload = (
+        body(request, AclTemplateVariables, "Templated Policy") if request.body.strip() else AclTemplateVariables()
+    )
+    if template.named and not payload.name:
         raise HttpError(400, f"validation error with templated policy {name}: name is missing")
-    rules = as_hcl(template.filled(given.name))
+    rules = as_hcl(template.filled(payload.name))
     return Answer(synthetic_policy(f"generated from templated policy: {name}", rules))
 
 
@@ -213,7 +217,7 @@ def _roles(request: Request) -> Read[list[AclRole]]:
     policy = request.first("policy").lower()
     return Read(
         ListRoles(),
-        lambda found: [role_document(one) for one in found.roles if not policy or policy in one.policy_ids],
+        lambda found: [role_document(role) for role in found.roles if not policy or policy in role.policy_ids],
     )
 
 
@@ -233,31 +237,31 @@ def _one_role(one: RoleInfo | None) -> Json:
 
 
 async def _create_role(request: Request) -> Answer[AclRole]:
-    given = body(request, AclRole, "Role")
-    if given.id:
+    payload = body(request, AclRole, "Role")
+    if payload.id:
         raise HttpError(400, "Bad request: Role ID in URL and payload do not match")
-    _check_name("Role", given.name)
+    _check_name("Role", payload.name)
     known = await _known_roles(request)
-    if named(known.values(), given.name) is not None:
-        raise HttpError(400, f'Invalid Role: A Role with Name "{given.name}" already exists')
-    return await _set_role(request, str(uuid.uuid4()), given)
+    if named(known.values(), payload.name) is not None:
+        raise HttpError(400, f'Invalid Role: A Role with Name "{payload.name}" already exists')
+    return await _set_role(request, str(uuid.uuid4()), payload)
 
 
 async def _change_role(request: Request) -> Answer[AclRole]:
     if not request.arguments["id"]:
         return await _create_role(request)
-    given = body(request, AclRole, "Role")
-    role = _id_to_change(request, "Role", given)
+    payload = body(request, AclRole, "Role")
+    role = _id_to_change(request, "Role", payload)
     known = await _known_roles(request)
     if role not in known:
         raise HttpError(404, f"cannot find role {role}")
-    if _is_taken(known.values(), given.name, role):
-        raise HttpError(400, f'Invalid Role: A role with name "{given.name}" already exists')
-    return await _set_role(request, role, given)
+    if _is_taken(known.values(), payload.name, role):
+        raise HttpError(400, f'Invalid Role: A role with name "{payload.name}" already exists')
+    return await _set_role(request, role, payload)
 
 
 async def _known_roles(request: Request) -> dict[str, RoleInfo]:
-    return {one.id: one for one in await stored_roles(request)}
+    return {role.id: role for role in await stored_roles(request)}
 
 
 async def _set_role(request: Request, role: str, given: AclRole) -> Answer:
@@ -285,7 +289,7 @@ ENDPOINTS = (
         "POST",
         "/v1/acl/templated-policy/preview/{name*}",
         _preview,
-        "What a templated policy comes to",
+        "Preview a templated policy",
         ACL_READ,
         takes=AclTemplateVariables,
     ),

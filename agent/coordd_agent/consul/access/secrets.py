@@ -40,8 +40,8 @@ class Vault:
 async def visible_secrets(request: Request) -> dict[str, str]:
     if not request.agent.acl_enabled or not (vault := await vault_of(request)).shows:
         return {}
-    found = await request.cluster.find(ListTokens(), Tokens)
-    return {one.accessor: vault.secret_of(one) for one in found.tokens}
+    result = await request.cluster.find(ListTokens(), Tokens)
+    return {token.accessor: vault.secret_of(token) for token in result.tokens}
 
 
 async def vault_of(request: Request) -> Vault:

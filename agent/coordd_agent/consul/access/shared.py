@@ -103,7 +103,7 @@ def grants_from(request: Request, given: AclToken | AclRole, owner: str, policie
                 "Node identity has an invalid name. Only lowercase alphanumeric characters, '-' and '_' are allowed",
             )
         nodes.append(NodeIdentity(node.node_name, node.datacenter, node.datacenter == request.agent.datacenter))
-    templates = tuple(_templated(one, request.agent.datacenter) for one in given.templated_policies)
+    templates = tuple(_templated(policy, request.agent.datacenter) for policy in given.templated_policies)
     return Grants(policies, tuple(services), tuple(dict.fromkeys(nodes)), tuple(dict.fromkeys(templates)))
 
 
@@ -173,9 +173,11 @@ def grants_document(grants: Grants, policy_ids: Iterable[str]) -> dict[str, Any]
     """Return the fields of `AclToken` and `AclRole` that hold these grants."""
     return {
         "policies": links_document(policy_ids, grants.policies),
-        "service_identities": tuple(AclServiceIdentity(one.service, one.datacenters) for one in grants.services),
+        "service_identities": tuple(
+            AclServiceIdentity(service.service, service.datacenters) for service in grants.services
+        ),
         "templated_policies": tuple(map(_template, grants.templates)),
-        "node_identities": tuple(AclNodeIdentity(one.node, one.datacenter) for one in grants.nodes),
+        "node_identities": tuple(AclNodeIdentity(node.node, node.datacenter) for node in grants.nodes),
     }
 
 

@@ -104,7 +104,7 @@ def _management_id(one: TokenInfo) -> tuple[str, ...]:
 
 def _with_anonymous(found: Tokens) -> tuple[TokenInfo, ...]:
     """Add the anonymous token, which always exists. It is only stored once somebody has changed it."""
-    if any(one.accessor == ANONYMOUS for one in found.tokens):
+    if any(token.accessor == ANONYMOUS for token in found.tokens):
         return found.tokens
     return (NOBODY, *found.tokens)
 
@@ -133,8 +133,8 @@ async def _accessor(request: Request, complaint: str = "") -> str:
         raise HttpError(400, "Bad request: Missing token ID")
     if accessor.lower() == ANONYMOUS_ID:
         return ANONYMOUS
-    if fault := lookup_fault("token", accessor):
-        raise HttpError(400, complaint + fault, read=True)
+    if problem := lookup_fault("token", accessor):
+        raise HttpError(400, complaint + problem, read=True)
     return await _spelled(request, accessor) or accessor
 
 
@@ -146,7 +146,7 @@ async def _spelled(request: Request, accessor: str) -> str | None:
         tokens = (await request.cluster.find(ListTokens(), Tokens)).tokens
     except DeniedError:
         return None
-    return next((one.accessor for one in tokens if one.accessor.lower() == accessor.lower()), None)
+    return next((token.accessor for token in tokens if token.accessor.lower() == accessor.lower()), None)
 
 
 async def _self(request: Request) -> Read[AclToken] | Answer:
@@ -170,25 +170,25 @@ async def _self(request: Request) -> Read[AclToken] | Answer:
 
 
 async def _create(request: Request) -> Answer[AclToken]:
-    given = body(request, GivenToken, "Token")
-    ids = {"AccessorID": given.accessor_id, "SecretID": given.secret_id}
-    if given.accessor_id and (fault := lookup_fault("token", given.accessor_id)):
-        raise HttpError(400, _BY_ACCESSOR + fault)
-    if given.secret_id and not is_id(given.secret_id):
+    payload = body(request, GivenToken, "Token")
+    ids = {"AccessorID": payload.accessor_id, "SecretID": payload.secret_id}
+    if payload.accessor_id and (problem := lookup_fault("token", payload.accessor_id)):
+        raise HttpError(400, _BY_ACCESSOR + problem)
+    if payload.secret_id and not is_id(payload.secret_id):
         raise HttpError(400, "Invalid Token: SecretID is not a valid UUID")
     for name, value in ids.items():
         if value and await _is_used(request, value):
             raise HttpError(400, f"Invalid Token: {name} is already in use")
         if value.startswith(_RESERVED):
             raise HttpError(400, f'Invalid Token: UUIDs with the prefix "{_RESERVED}" are reserved')
-    accessor, secret = given.accessor_id or str(uuid.uuid4()), given.secret_id or str(uuid.uuid4())
-    if given.auth_method:
+    accessor, secret = payload.accessor_id or str(uuid.uuid4()), payload.secret_id or str(uuid.uuid4())
+    if payload.auth_method:
         raise HttpError(400, "AuthMethod field is disallowed outside of Login")
-    expires = _expiry(given)
-    _refuse_datacenters(given)
-    grants, roles = await _permissions(request, given)
+    expires = _expiry(payload)
+    _refuse_datacenters(payload)
+    grants, roles = await _permissions(request, payload)
     command = AclSetToken(
-        accessor, hash_of(secret), given.description, grants=grants, roles=roles, local=given.local, expires=expires
+        accessor, hash_of(secret), payload.description, grants=grants, roles=roles, local=payload.local, expires=expires
     )
     try:
         return await _add(request, secret, command)
@@ -220,8 +220,8 @@ async def _add(request: Request, secret: str, command: AclSetToken) -> Answer:
 
 
 async def _change(request: Request) -> Answer[AclToken]:
-    given = body(request, GivenToken, "Token")
-    if given.accessor_id and given.accessor_id.lower() != request.arguments["accessor"].lower():
+    payload = body(request, GivenToken, "Token")
+    if payload.accessor_id and payload.accessor_id.lower() != request.arguments["accessor"].lower():
         raise HttpError(400, "Bad request: Token Accessor ID in URL and payload do not match")
     if not request.arguments["accessor"]:
         return await _create(request)
@@ -232,11 +232,11 @@ async def _change(request: Request) -> Answer[AclToken]:
     old = old or NOBODY
     vault = await vault_of(request)
     secret = vault.secret_of(old)
-    if given.secret_id not in ("", HIDDEN, secret):
+    if payload.secret_id not in ("", HIDDEN, secret):
         raise HttpError(400, "Changing a tokens SecretID is not permitted")
-    _refuse_changes(given, old, request.arguments["accessor"])
-    _refuse_datacenters(given)
-    grants, roles = await _permissions(request, given)
+    _refuse_changes(payload, old, request.arguments["accessor"])
+    _refuse_datacenters(payload)
+    grants, roles = await _permissions(request, payload)
     key = ""
     # The anonymous token's secret is public, so the key would be exposed in the state.
     if vault.key and secret not in (HIDDEN, ANONYMOUS) and await may_write_acl(request, grants, roles):
@@ -244,7 +244,7 @@ async def _change(request: Request) -> Answer[AclToken]:
     command = AclSetToken(
         accessor,
         b"",
-        given.description,
+        payload.description,
         grants=grants,
         roles=roles,
         local=old.details.local,
@@ -270,7 +270,7 @@ def _refuse_changes(given: GivenToken, old: TokenInfo, accessor: str) -> None:
 
 
 async def _clone(request: Request) -> Answer[AclToken]:
-    given = body(request, GivenToken, "Token")
+    payload = body(request, GivenToken, "Token")
     accessor = await _accessor(request)
     old = await _found(request, accessor)
     if old is None:
@@ -284,7 +284,7 @@ async def _clone(request: Request) -> Answer[AclToken]:
     command = AclSetToken(
         accessor,
         hash_of(secret),
-        given.description or old.description,
+        payload.description or old.description,
         grants=grants,
         roles=old.details.roles,
         local=old.details.local,
@@ -300,7 +300,7 @@ async def _delete(request: Request) -> Answer[bool]:
     if accessor == ANONYMOUS:
         raise HttpError(400, "Delete operation not permitted on the anonymous token")
     own = await request.cluster.find(OwnToken(), Tokens)
-    if any(one.accessor == accessor for one in own.tokens):
+    if any(token.accessor == accessor for token in own.tokens):
         raise HttpError(400, "Deletion of the request's authorization token is not permitted")
     await request.cluster.write(AclDeleteToken(accessor))
     return Answer(True)
@@ -312,10 +312,10 @@ async def _found(request: Request, accessor: str) -> TokenInfo | None:
 
 async def _need(request: Request, accessor: str) -> TokenInfo:
     """Return a token that was just written. Raises: HttpError if it has been deleted since."""
-    found = await _found(request, accessor)
-    if found is None:
+    result = await _found(request, accessor)
+    if result is None:
         raise HttpError(403, NOT_FOUND)
-    return found
+    return result
 
 
 async def _permissions(request: Request, given: GivenToken) -> tuple[Grants, tuple[str, ...]]:
@@ -398,7 +398,7 @@ ENDPOINTS = (
         "/v1/acl/token/{accessor}",
         _token,
         "One token",
-        parameters=(Parameter("expanded", "With all policies and roles that it has its rights from", "boolean"),),
+        parameters=(Parameter("expanded", "Include all policies and roles that grant its permissions", "boolean"),),
     ),
     Endpoint("PUT", "/v1/acl/token/{accessor}", _change, "Change a token", ACL_WRITE, takes=GivenToken),
     Endpoint("DELETE", "/v1/acl/token/{accessor}", _delete, "Delete a token", ACL_WRITE),

@@ -63,13 +63,13 @@ def _event(event: FireEvent, index: Index) -> Event:
 
 async def _list(request: Request) -> Answer[list[Event]]:
     node = request.agent.node
-    services = [one.definition for one in request.agent.local.registered.services.values()]
+    services = [service.definition for service in request.agent.local.registered.services.values()]
     wanted = [request.first(kind) for kind in ("node", "service", "tag")]
     query = ListEvents(request.first("name"))
 
     def listed(found: ReadResult) -> list[EventInfo]:
         events = expect(found.value, Events).events
-        return [one for one in events if _is_for(one.event, node, services) and _is_asked_for(one, *wanted)]
+        return [event for event in events if _is_for(event.event, node, services) and _is_asked_for(event, *wanted)]
 
     known, seen = read_options(request.parameters).index, 0
     found = await request.cluster.read(query)
@@ -79,7 +79,7 @@ async def _list(request: Request) -> Answer[list[Event]]:
         found = await request.cluster.read_behind(query, seen)
         events = await asyncio.to_thread(listed, found)
     headers = {INDEX: str(_index(events)), **about_permissions(found.filtered, request.token)}
-    return Answer([_event(one.event, one.index) for one in events], headers=headers)
+    return Answer([_event(event.event, event.index) for event in events], headers=headers)
 
 
 def _index(events: Sequence[EventInfo]) -> Index:
@@ -91,7 +91,8 @@ def _is_for(event: FireEvent, node: str, services: Iterable[ServiceDefinition]) 
     if not _fits(event.node_filter, [node]):
         return False
     return not event.service_filter or any(
-        _fits(event.service_filter, [one.name, one.id]) and _fits(event.tag_filter, one.tags) for one in services
+        _fits(event.service_filter, [service.name, service.id]) and _fits(event.tag_filter, service.tags)
+        for service in services
     )
 
 

@@ -30,21 +30,21 @@ def _list(request: Request) -> Read:
             raise HttpError(400, f"Invalid last: {error}") from error
 
     def show(found: Timeline) -> Json:
-        rows = [one for one in found.rows if one.time >= since]
+        rows = [row for row in found.rows if row.time >= since]
         ends = found.reached < since or len(rows) < len(found.rows)
         return {
             "Rows": [
                 {
-                    "Time": moment(one.time),
-                    "Index": one.index,
-                    "Kind": one.kind,
-                    "Name": one.name,
-                    "What": one.what,
-                    "Node": one.node,
-                    "Service": one.service,
-                    "Text": one.text,
+                    "Time": moment(row.time),
+                    "Index": row.index,
+                    "Kind": row.kind,
+                    "Name": row.name,
+                    "What": row.what,
+                    "Node": row.node,
+                    "Service": row.service,
+                    "Text": row.text,
                 }
-                for one in rows
+                for row in rows
             ],
             "Next": "" if ends else found.next,
         }
@@ -59,13 +59,13 @@ ENDPOINTS = (
         "GET",
         "/v1/coordd/timeline",
         _list,
-        "What has happened, the newest first",
+        "The event timeline, newest first",
         parameters=(
-            Parameter("service", "Only what concerns this service and the nodes on which it runs"),
-            Parameter("node", "Only what concerns this node"),
+            Parameter("service", "Only events of this service and the nodes on which it runs"),
+            Parameter("node", "Only events of this node"),
             Parameter("lock", "Only the holders of locks whose names begin so"),
             Parameter("key", "Only changes of keys that begin so, if the cluster keeps a history of keys"),
-            Parameter("last", "Only what has happened within this time", "duration"),
+            Parameter("last", "Only events within this duration", "duration"),
             Parameter("after", "The `Next` of the page before"),
             Parameter("limit", f"At most so many rows; {_ROWS} if left out, and {MAX_ROWS} at most", "integer"),
         ),

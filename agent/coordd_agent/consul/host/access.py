@@ -18,7 +18,7 @@ T = TypeVar("T", ConsulService, ConsulCheck)
 
 READ = Access("agent", "agent")
 BY_SERVICE = Access("anybody", why="the service decides, and which one that is only the endpoint finds out")
-FILTERED = Access("anybody", why="what the caller's token may not read is left out")
+FILTERED = Access("anybody", why="results are filtered by the caller's permissions")
 _NO_SCRIPTS = (
     "Scripts are disabled on this agent from remote calls; to enable, configure 'enable_script_checks' to true"
 )
@@ -27,11 +27,11 @@ _NO_SCRIPTS = (
 
 def definition(request: Request, shape: type[T]) -> T:
     """Decode the service or check in the request's body. Raises: HttpError."""
-    given = request.decoded(shape, aliases=IN_REQUESTS)
-    for name, value in (("Namespace", given.namespace), ("Partition", given.partition)):
+    payload = request.decoded(shape, aliases=IN_REQUESTS)
+    for name, value in (("Namespace", payload.namespace), ("Partition", payload.partition)):
         if value not in ("", "default"):  # there are no others, and it must not be registered here instead
             raise HttpError(400, f'Request decode failed: json: unknown field "{name}"')
-    return given
+    return payload
 
 
 async def change_if_allowed(request: Request, require: Callable[..., None], change: Change) -> None:

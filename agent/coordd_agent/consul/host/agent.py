@@ -64,12 +64,12 @@ async def _leader(request: Request) -> ServerInfo | None:
     servers = request.agent.servers
     with contextlib.suppress(CoorddError):
         servers = (await request.cluster.ask(ServersRequest(), Servers)).servers
-    return next((one for one in servers if one.leader), None)
+    return next((server for server in servers if server.leader), None)
 
 
 async def _self(request: Request) -> Answer:
     agent, leader = request.agent, await _leader(request)
-    server = next((one for one in agent.servers if server_name(one.id) == agent.node), None)
+    server = next((each_server for each_server in agent.servers if server_name(each_server.id) == agent.node), None)
     config = {
         "Datacenter": agent.datacenter,
         "PrimaryDatacenter": agent.datacenter,
@@ -83,7 +83,7 @@ async def _self(request: Request) -> Answer:
     }
     stats = {
         "agent": {
-            "check_ttls": str(sum(bool(one.spec.ttl_ms) for one in agent.local.registered.checks.values())),
+            "check_ttls": str(sum(bool(check.spec.ttl_ms) for check in agent.local.registered.checks.values())),
             "checks": str(len(agent.local.registered.checks)),
             "services": str(len(agent.local.registered.services)),
         },
@@ -161,21 +161,21 @@ def _member(request: Request, name: str, address: str, status: int, server: Serv
 async def _nodes(request: Request) -> tuple[dict[str, tuple[NodeInfo, int]], bool]:
     """Return the nodes with an agent, each with its state, and whether some are hidden. Any server
     may answer, so this needs no leader."""
-    found = await request.cluster.ask(Read(ListNodes(), "stale"), ReadResult)
-    nodes = request_types.expect(found.value, Nodes)
+    result = await request.cluster.ask(Read(ListNodes(), "stale"), ReadResult)
+    nodes = request_types.expect(result.value, Nodes)
     checks = request_types.expect((await request.cluster.ask(Read(ListChecks(), "stale"), ReadResult)).value, Checks)
     states = {
-        one.node: _FAILED if one.check.status == "critical" else _ALIVE
-        for one in checks.checks
-        if one.check.id == NODE_CHECK
+        check.node: _FAILED if check.check.status == "critical" else _ALIVE
+        for check in checks.checks
+        if check.check.id == NODE_CHECK
     }
-    return {one.node: (one, states[one.node]) for one in nodes.nodes if one.node in states}, found.filtered
+    return {node.node: (node, states[node.node]) for node in nodes.nodes if node.node in states}, result.filtered
 
 
 async def _members(request: Request) -> Answer[list[Member]]:
     """Return all agents and servers. An agent and a server with the same name are one member."""
     authorizer = await request.cluster.authorizer()
-    servers = {server_name(one.id): one for one in request.agent.servers}
+    servers = {server_name(each_server.id): each_server for each_server in request.agent.servers}
     wan = bool(request.first("wan"))
     if request.first("segment") not in ("", "_all"):
         if wan:
@@ -199,7 +199,7 @@ async def _join(request: Request) -> Answer:
     server's public key."""
     given = request.arguments["address"]
     host = given.rpartition(":")[0] if given.count(":") == 1 else given
-    known = {split_host_port(one.raft_address)[0] for one in request.agent.servers} | {request.agent.address}
+    known = {split_host_port(server.raft_address)[0] for server in request.agent.servers} | {request.agent.address}
     if host.strip("[]") not in known:
         text = (
             f"{given} is no server of this cluster; name it with its public key under [[servers]] in the agent's file"
@@ -212,7 +212,7 @@ async def _force_leave(request: Request) -> Answer:
     """Remove a node whose agent has failed. A live agent would reappear with its next heartbeat."""
     name = request.arguments["node"]
     known = (await _nodes(request))[0].get(name)
-    if known is None and name not in {server_name(one.id) for one in request.agent.servers}:
+    if known is None and name not in {server_name(server.id) for server in request.agent.servers}:
         raise HttpError(500, f"agent: No node found with name '{name}'")
     if known is not None and known[1] == _FAILED:
         await request.cluster.write(Deregister(name))
@@ -258,9 +258,9 @@ def _set_token(request: Request) -> Answer:
     kind = request.arguments["kind"]
     if kind not in _TOKEN_KINDS:
         raise HttpError(404, f'Token "{kind}" is unknown')
-    given = request.decoded(_Token, strict=False)
+    payload = request.decoded(_Token, strict=False)
     if (use := _TOKEN_KINDS[kind]) is not None:
-        request.agent.control.set_token(given.token, use)
+        request.agent.control.set_token(payload.token, use)
     return Answer()
 
 

@@ -48,7 +48,7 @@ class _Update(msgspec.Struct, frozen=True, rename="pascal"):
 async def _list(request: Request) -> Answer[dict[str, Check]]:
     authorizer = await request.cluster.authorizer()
     checks = request.agent.local.checks()
-    found = {one.check.id: documents.check(one) for one in checks if may_see_check(authorizer, one)}
+    found = {check.check.id: documents.check(check) for check in checks if may_see_check(authorizer, check)}
     return Answer(found, filter="check", headers=about_permissions(len(found) < len(checks), request.token))
 
 
@@ -123,11 +123,11 @@ async def _report(status: CheckStatus, request: Request) -> Answer:
 
 
 async def _update(request: Request) -> Answer:
-    given = request.decoded(_Update)
-    status = next((one for one in STATUSES if one == given.status), None)
+    payload = request.decoded(_Update)
+    status = next((one for one in STATUSES if one == payload.status), None)
     if status is None:
-        raise HttpError(400, f"Invalid check status: '{given.status}'")
-    return await _take(request, status, given.output)
+        raise HttpError(400, f"Invalid check status: '{payload.status}'")
+    return await _take(request, status, payload.output)
 
 
 async def _take(request: Request, status: CheckStatus, output: str) -> Answer:
@@ -144,7 +144,7 @@ async def _take(request: Request, status: CheckStatus, output: str) -> Answer:
     return Answer()
 
 
-NOTE = (Parameter("note", "What people read as the check's output"),)
+NOTE = (Parameter("note", "The check's human-readable output"),)
 
 ENDPOINTS = (
     Endpoint("GET", "/v1/agent/checks", _list, "Checks of this host and its services", FILTERED),

@@ -62,14 +62,14 @@ async def _register(request: Request) -> Answer:
         raise HttpError(400, error.text) from error
     service = wanted.definition
     authorizer, local = await request.cluster.authorizer(), request.agent.local
-    chosen = {one.check_id for one in (given.check, *given.checks) if one is not None}
+    chosen = {check.check_id for check in (given.check, *given.checks) if check is not None}
 
     def judge(known: Registrations) -> None:
         require_registration(authorizer, known, request.agent.node, service, chosen)
 
     judge(local.registered)
-    if fault := tagged_address_fault(service):
-        raise HttpError(500, fault)
+    if problem := tagged_address_fault(service):
+        raise HttpError(500, problem)
     require_takes(request, wanted.checks)
     replace = request.first("replace-existing-checks", "false") in ("", "true")
 
@@ -123,14 +123,14 @@ async def _list(request: Request) -> Answer[dict[str, AgentService]]:
 async def _one(request: Request) -> Answer[AgentService]:
     """Return a service. If the request has its current `hash`, block until the service changes."""
     _, wait_s = waiting(request.parameters)
-    found = await _with_hash(request)
-    if found["ContentHash"] == request.first("hash"):
+    result = await _with_hash(request)
+    if result["ContentHash"] == request.first("hash"):
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(wait_s):
-                while found["ContentHash"] == request.first("hash"):
+                while result["ContentHash"] == request.first("hash"):
                     await request.agent.local.registry.wait_for_change()
-                    found = await _with_hash(request)
-    return Answer(found, headers={"X-Consul-ContentHash": found["ContentHash"]})
+                    result = await _with_hash(request)
+    return Answer(result, headers={"X-Consul-ContentHash": result["ContentHash"]})
 
 
 async def _with_hash(request: Request) -> Json:
@@ -154,24 +154,24 @@ async def _health_by_name(request: Request) -> Answer:
     name = request.arguments["name"]
     if not name:
         raise HttpError(400, "Bad request: Missing service Name")
-    found = _instances(request, await request.cluster.authorizer(), lambda one: one.name == name)
-    if not found:
+    result = _instances(request, await request.cluster.authorizer(), lambda one: one.name == name)
+    if not result:
         reason = f"ServiceName {name} Not Found"
         return _health(request, [], reason, 404)
-    return _health(request, found, worst_of(one["AggregatedStatus"] for one in found))
+    return _health(request, result, worst_of(one["AggregatedStatus"] for one in result))
 
 
 async def _health_by_id(request: Request) -> Answer:
     service_id = request.arguments["id"]
     if not service_id:
         raise HttpError(400, "Bad request: Missing serviceID")
-    found = _instances(request, await request.cluster.authorizer(), lambda one: one.id == service_id)
-    if not found:
+    result = _instances(request, await request.cluster.authorizer(), lambda one: one.id == service_id)
+    if not result:
         reason = f"ServiceId {service_id} not found"
         absent = {"AggregatedStatus": "critical", "Service": None, "Checks": None}
         # Consul writes this text as JSON.
         return Answer(reason if _wants_text(request) else absent, 404, headers={"X-Consul-Reason": reason})
-    return _health(request, found[0], found[0]["AggregatedStatus"])
+    return _health(request, result[0], result[0]["AggregatedStatus"])
 
 
 def _health(request: Request, body: Json, reason: str, status: int = 0) -> Answer:
@@ -194,14 +194,14 @@ def _instances(
     checks."""
     local = request.agent.local
     services = [
-        one
-        for one in local.registered.services.values()
-        if wanted(one.definition) and may_see_service(authorizer, one.definition.name)
+        service_info
+        for service_info in local.registered.services.values()
+        if wanted(service_info.definition) and may_see_service(authorizer, service_info.definition.name)
     ]
     all_checks = local.checks() if services else ()
     found = []
     for service in services:
-        checks = [one for one in all_checks if one.check.service_id in ("", service.definition.id)]
+        checks = [check for check in all_checks if check.check.service_id in ("", service.definition.id)]
         status = status_of(checks)
         shown = list(map(documents.check_of_health, checks))
         found.append({"AggregatedStatus": status, "Service": _shown(request, service), "Checks": shown})

@@ -64,10 +64,10 @@ def _by_path(run: _Run) -> _Run:
     async def look(request: Request, moved: Answer) -> Outcome:
         key, below = _key(request), request.has("recurse") or request.has("keys")
         try:
-            found = (await request.cluster.read(KvList(key, True, after="") if below else KvGet(key))).value
+            result = (await request.cluster.read(KvList(key, True, after="") if below else KvGet(key))).value
         except DeniedError:
             return moved
-        if not (found.keys if isinstance(found, Keys) else isinstance(found, KvPairs) and found.pairs):
+        if not (result.keys if isinstance(result, Keys) else isinstance(result, KvPairs) and result.pairs):
             return moved
         outcome = run(request)
         return outcome if isinstance(outcome, Outcome) else await outcome
@@ -96,7 +96,7 @@ def _get(request: Request) -> Read[Sequence[Key | str]]:
 
 
 def _pairs(found: KvPairs) -> Json:
-    return [pair(one) for one in found.pairs] or _ABSENT
+    return [pair(each_pair) for each_pair in found.pairs] or _ABSENT
 
 
 def _keys(found: Keys, prefix: str) -> Json:
@@ -193,9 +193,9 @@ async def _names(request: Request) -> Answer:
     limit = min(number(request.first("limit")), _MAX_KEYS) if request.has("limit") else _KEYS
     text = request.first("containing")
     query = KvList(request.first("prefix"), True, _SEPARATOR, after="", containing=text)
-    found = await request.cluster.read_as_asked(query)
+    result = await request.cluster.read_as_asked(query)
     names: dict[str, None] = {}
-    page, pages, unsearched = found.value, 1, False
+    page, pages, unsearched = result.value, 1, False
     while isinstance(page, Keys):
         if text and not all(text.lower() in name.lower() for name in page.keys):
             raise HttpError(501, "servers of this version can't search keys")
@@ -211,15 +211,15 @@ async def _names(request: Request) -> Answer:
         page = (await request.cluster.read(msgspec.structs.replace(query, after=after))).value
     keys = list(names)  # names with invalid UTF-8 are left unchanged, because the web UI requests keys by these names
     shown = {"Keys": keys[:limit], "More": len(keys) > limit} | ({"Unsearched": unsearched} if text else {})
-    return Answer(shown, headers={INDEX: str(max(1, found.index))})
+    return Answer(shown, headers={INDEX: str(max(1, result.index))})
 
 
 async def _count(request: Request) -> Answer:
     """Count the keys with a prefix, up to a few hundred thousand. The reply's index distinguishes
     them from keys written later (`until` of DELETE /v1/kv)."""
     query = KvList(request.first("prefix"), True, after="")
-    found = await request.cluster.read(query)
-    page, count, pages = found.value, 0, 1
+    result = await request.cluster.read(query)
+    page, count, pages = result.value, 0, 1
     while isinstance(page, Keys):
         count += len(page.keys)
         if not page.next or pages == _MAX_PAGES:
@@ -227,7 +227,7 @@ async def _count(request: Request) -> Answer:
         pages += 1
         page = (await request.cluster.read(msgspec.structs.replace(query, after=page.next))).value
     more = isinstance(page, Keys) and bool(page.next)
-    return Answer({"Count": count, "More": more}, headers={INDEX: str(max(1, found.index))})
+    return Answer({"Count": count, "More": more}, headers={INDEX: str(max(1, result.index))})
 
 
 ENDPOINTS = (
@@ -280,9 +280,9 @@ ENDPOINTS = (
         "GET",
         "/v1/coordd/keys",
         _names,
-        "Names of keys and folders, the first ones of however many",
+        "The first names of keys and directories",
         parameters=(
-            Parameter("prefix", "All that begin so; a folder ends with a slash"),
+            Parameter("prefix", "The key prefix; a directory ends with a slash"),
             Parameter("containing", "Those that have this text behind the prefix, in upper or lower case"),
             Parameter("limit", f"At most so many; {_KEYS} if left out", "integer"),
         ),
@@ -292,6 +292,6 @@ ENDPOINTS = (
         "/v1/coordd/keys/count",
         _count,
         "How many keys begin so",
-        parameters=(Parameter("prefix", "All that begin so; a folder ends with a slash"),),
+        parameters=(Parameter("prefix", "The key prefix; a directory ends with a slash"),),
     ),
 )

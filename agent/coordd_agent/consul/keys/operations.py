@@ -170,16 +170,16 @@ def _fault_at(text: str) -> int:
 
 def _of_node(given: _NodeOp) -> Operation:
     node = given.node
-    fault = uuid_fault(node.node_id)
-    if given.verb == "get" and fault:
-        wrong = f"node lookup by ID failed, wrong UUID: {fault} for '{node.node_id}'"
+    problem = uuid_fault(node.node_id)
+    if given.verb == "get" and problem:
+        wrong = f"node lookup by ID failed, wrong UUID: {problem} for '{node.node_id}'"
         return Operation((_failing("node", node.node, "", wrong),), writes=False)
     if given.verb == "get":
         return _reading(Look("node", node.node, node.node_id.lower()))
     if not node.node:
         return Operation(fault="Must provide node")
-    if fault:
-        return Operation(fault=f"Bad node ID: {fault}")
+    if problem:
+        return Operation(fault=f"Bad node ID: {problem}")
     change = Register(**read_node(node), skip_node_update=not node.address, external=True)
     return _of_thing(given.verb, Look("node", node.node), node.modify_index, change)
 
@@ -237,6 +237,6 @@ def _of_thing(verb: str, look: Look, index: int, change: Register | None, owner:
         removal = (Step(strongest, Deregister(node, *ids, external=True)), "")
         return Operation((*steps, removal) if change is not None else tuple(steps))
     if change is None:
-        fault = f"failed inserting {thing}: object missing primary index"
-        return Operation((*steps, _failing(thing, node, "", fault)))
+        problem = f"failed inserting {thing}: object missing primary index"
+        return Operation((*steps, _failing(thing, node, "", problem)))
     return Operation((*steps, (Step(strongest, change, look), "")))

@@ -30,12 +30,12 @@ _SESSION = re.compile(r"invalid session '(.*)'")
 
 async def _txn(request: Request) -> Answer:
     operations = _operations(request)
-    faults = [{"OpIndex": number, "What": one.fault} for number, one in enumerate(operations) if one.fault]
-    steps = tuple(step for one in operations for step, _ in one.steps) if not faults else ()
-    if not any(one.writes for one in operations):
-        return await _read(request, operations, steps, faults)
-    if faults:
-        return Answer(_failed(faults), 409)
+    problems = [{"OpIndex": number, "What": one.fault} for number, one in enumerate(operations) if one.fault]
+    steps = tuple(step for operation in operations for step, _ in operation.steps) if not problems else ()
+    if not any(operation.writes for operation in operations):
+        return await _read(request, operations, steps, problems)
+    if problems:
+        return Answer(_failed(problems), 409)
     if any(step.change is not None for step in steps):
         done = await _write(request, steps)
     else:
@@ -72,10 +72,10 @@ async def _recover(request: Request, steps: tuple[Step, ...], committed: Index) 
 
 def _operations(request: Request) -> list[Operation]:
     try:
-        given = decode(request.body, list[TxnOp]) if request.body.strip() != b"null" else []
-        if len(given) > MAX_OPERATIONS:
-            raise HttpError(413, f"Transaction contains too many operations ({len(given)} > {MAX_OPERATIONS})")
-        return [operation(one) for one in given]
+        payload = decode(request.body, list[TxnOp]) if request.body.strip() != b"null" else []
+        if len(payload) > MAX_OPERATIONS:
+            raise HttpError(413, f"Transaction contains too many operations ({len(payload)} > {MAX_OPERATIONS})")
+        return [operation(one) for one in payload]
     except JsonError as error:
         raise HttpError(400, f"Failed to parse body: {error}") from error
 
@@ -84,27 +84,27 @@ async def _read(request: Request, operations: list[Operation], steps: tuple[Step
     """Run a read-only transaction as a query. The response body includes the query metadata."""
     options = read_options(request.parameters)
     body = Read(ReadTransaction(steps), options.consistency, options.max_stale_ms)
-    found = request_types.expect(await request.cluster.request(body), ReadResult)
-    result = Transacted(0) if faults or not isinstance(found.value, Transacted) else found.value
+    response = request_types.expect(await request.cluster.request(body), ReadResult)
+    result = Transacted(0) if faults or not isinstance(response.value, Transacted) else response.value
     document, status = (_failed(faults), 409) if faults else _document(request, operations, result)
     about = {
         "Index": 0,
-        "LastContact": found.age_ms,
-        "KnownLeader": found.known_leader,
+        "LastContact": response.age_ms,
+        "KnownLeader": response.known_leader,
         "ConsistencyLevel": "",
         "NotModified": False,
         "Backend": 0,
     }
     headers = {
-        "X-Consul-KnownLeader": "true" if found.known_leader else "false",
-        "X-Consul-LastContact": str(found.age_ms),
+        "X-Consul-KnownLeader": "true" if response.known_leader else "false",
+        "X-Consul-LastContact": str(response.age_ms),
     }
     return Answer({**document, **about}, status, headers=headers | _reason(result))
 
 
 def _reason(result: Transacted) -> dict[str, str]:
     """Return a header that names the missing permission of the first denied step."""
-    text = next((one.text for one in result.errors if one.code == "denied"), "")
+    text = next((error.text for error in result.errors if error.code == "denied"), "")
     return {REASON: text[:_LONGEST_REASON]} if text else {}
 
 

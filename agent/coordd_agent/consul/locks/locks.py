@@ -27,7 +27,7 @@ def _list(request: Request) -> Read:
 
 
 def _shown(found: Locks) -> Json:
-    return [_lock(one) for one in found.locks]
+    return [_lock(lock) for lock in found.locks]
 
 
 def _lock(lock: LockInfo) -> Json:
@@ -43,8 +43,8 @@ def _lock(lock: LockInfo) -> Json:
 
 
 def _release(request: Request) -> Write[bool]:
-    given = request.decoded(_Release)
-    return Write(ForceLockRelease(given.name, given.reason, given.token, given.key), _had_holder)
+    payload = request.decoded(_Release)
+    return Write(ForceLockRelease(payload.name, payload.reason, payload.token, payload.key), _had_holder)
 
 
 def _had_holder(done: Done | LockGrant) -> bool:

@@ -69,8 +69,8 @@ async def _create(request: Request) -> Answer[Identity]:
     try:
         await _write(request, command)
     except InvalidError as error:
-        if found := _NOT_NOW.match(error.text):
-            raise HttpError(500, found[0][0].upper() + found[0][1:]) from error
+        if match := _NOT_NOW.match(error.text):
+            raise HttpError(500, match[0][0].upper() + match[0][1:]) from error
         raise
     return Answer({"ID": session})
 
@@ -83,8 +83,8 @@ async def _write(request: Request, command: CreateSession) -> None:
     except InvalidError as error:
         if not error.text.startswith(_NO_NODE):
             raise
-        found = await request.cluster.find(NodeCatalog(command.node), Catalog)
-        spelled = [one.node.node for one in found.entries]
+        result = await request.cluster.find(NodeCatalog(command.node), Catalog)
+        spelled = [entry.node.node for entry in result.entries]
         if spelled in ([], [command.node]):
             raise
         await request.cluster.write(msgspec.structs.replace(command, node=spelled[0]))
@@ -134,22 +134,22 @@ def _seconds(ttl_ms: int) -> str:
 
 
 def _sessions(found: Sessions) -> list[Session]:
-    return [_session(one) for one in found.sessions]
+    return [_session(session) for session in found.sessions]
 
 
 def _id(request: Request) -> str:
     session = request.arguments["id"]
     if not session:
         raise HttpError(400, "Missing session")
-    if fault := _fault(session):
-        raise HttpError(400, _LOOKUP + fault, read=True)
+    if problem := _fault(session):
+        raise HttpError(400, _LOOKUP + problem, read=True)
     return session.lower()
 
 
 def unknown_session(session: str) -> str:
     """Return the error text for a lock with a session that does not exist."""
     # Patroni looks for this text in a 500.
-    return _LOOKUP + fault if (fault := _fault(session)) else f'invalid session "{session}"'
+    return _LOOKUP + problem if (problem := _fault(session)) else f'invalid session "{session}"'
 
 
 def _fault(identity: str) -> str:

@@ -47,18 +47,21 @@ async def _configuration(request: Request) -> Answer[schemas.RaftConfiguration]:
     reply = await request.cluster.ask(ServersRequest(), Servers)
     last: dict[str, int] = {}
     if not request.has("stale"):
-        last = {one.id: one.last_index for one in (await request.cluster.ask(HealthRequest(), ClusterHealth)).servers}
+        last = {
+            server.id: server.last_index
+            for server in (await request.cluster.ask(HealthRequest(), ClusterHealth)).servers
+        }
     servers: list[schemas.RaftServer] = [
         {
-            "ID": one.id,
-            "Node": server_name(one.id),
-            "Address": one.raft_address,
-            "Leader": one.leader,
+            "ID": server.id,
+            "Node": server_name(server.id),
+            "Address": server.raft_address,
+            "Leader": server.leader,
             "ProtocolVersion": "3",
-            "Voter": one.voter,
-            "LastIndex": last.get(one.id, 0),
+            "Voter": server.voter,
+            "LastIndex": last.get(server.id, 0),
         }
-        for one in reply.servers
+        for server in reply.servers
     ]
     return Answer({"Servers": servers, "Index": 0})
 
@@ -73,7 +76,9 @@ async def _remove(request: Request) -> Answer:
         raise HttpError(400, "Bad request: Must specify only one of ?id or ?address")
     ((kind, name),) = given
     servers = (await request.cluster.ask(ServersRequest(), Servers)).servers
-    found = next((one.id for one in servers if name in (one.id, server_name(one.id), one.raft_address)), None)
+    found = next(
+        (server.id for server in servers if name in (server.id, server_name(server.id), server.raft_address)), None
+    )
     if found is None:
         raise HttpError(500, f'{kind} "{name}" was not found in the Raft configuration')
     await request.cluster.request(RemoveServersRequest((found,)))
@@ -133,22 +138,22 @@ def _shown(found: AutopilotInfo) -> schemas.AutopilotSettings:
 
 
 async def _set_settings(request: Request) -> Answer[bool]:
-    given = request.decoded(_Settings, "Bad request: Error parsing autopilot config")
-    if given.redundancy_zone_tag or given.upgrade_version_tag:
+    payload = request.decoded(_Settings, "Bad request: Error parsing autopilot config")
+    if payload.redundancy_zone_tag or payload.upgrade_version_tag:
         raise HttpError(
             400, "Bad request: a server's zone and version are no tags: it tells them itself (`zone` in its file)"
         )
     index = _cas(request)
     settings = Autopilot(
-        given.cleanup_dead_servers,
-        given.last_contact_threshold // _MS,
-        given.max_trailing_logs,
-        given.min_quorum,
-        given.server_stabilization_time // _MS,
-        given.disable_upgrade_migration,
+        payload.cleanup_dead_servers,
+        payload.last_contact_threshold // _MS,
+        payload.max_trailing_logs,
+        payload.min_quorum,
+        payload.server_stabilization_time // _MS,
+        payload.disable_upgrade_migration,
     )
     try:
-        done = await request.cluster.write(SetAutopilot(settings, index, given.admit))
+        done = await request.cluster.write(SetAutopilot(settings, index, payload.admit))
     except InvalidError as error:
         raise HttpError(400, f"Bad request: Error parsing autopilot config: {error.text}") from error
     return Answer(isinstance(done, Done) and done.ok)
@@ -182,16 +187,17 @@ def _one(one: ServerHealth) -> schemas.AnyServer:
 
 
 async def _show_health(request: Request) -> Answer[schemas.ServersHealth]:
-    found = await request.cluster.ask(HealthRequest(), ClusterHealth)
+    result = await request.cluster.ask(HealthRequest(), ClusterHealth)
     servers: list[schemas.HealthOfServer] = [
-        {**_one(one), "SerfStatus": _status(one), "Leader": one.leader, "Voter": one.voter} for one in found.servers
+        {**_one(server), "SerfStatus": _status(server), "Leader": server.leader, "Voter": server.voter}
+        for server in result.servers
     ]
     document: schemas.ServersHealth = {
-        "Healthy": found.healthy,
-        "FailureTolerance": found.failure_tolerance,
+        "Healthy": result.healthy,
+        "FailureTolerance": result.failure_tolerance,
         "Servers": servers,
     }
-    return Answer(document, 200 if found.healthy else 429)
+    return Answer(document, 200 if result.healthy else 429)
 
 
 def _status(one: ServerHealth) -> str:
@@ -199,32 +205,32 @@ def _status(one: ServerHealth) -> str:
 
 
 async def _show_state(request: Request) -> Answer[schemas.ServersState]:
-    found = await request.cluster.ask(HealthRequest(), ClusterHealth)
+    result = await request.cluster.ask(HealthRequest(), ClusterHealth)
     servers: dict[str, schemas.StateOfServer] = {
-        one.id: {
-            **_one(one),
-            "NodeStatus": _status(one),
-            "Status": "leader" if one.leader else "voter" if one.voter else "non-voter",
+        server.id: {
+            **_one(server),
+            "NodeStatus": _status(server),
+            "Status": "leader" if server.leader else "voter" if server.voter else "non-voter",
             "NodeType": "voter",
             "Meta": {},
         }
-        for one in found.servers
+        for server in result.servers
     }
     return Answer(
         {
-            "Healthy": found.healthy,
-            "FailureTolerance": found.failure_tolerance,
-            "OptimisticFailureTolerance": found.failure_tolerance,
+            "Healthy": result.healthy,
+            "FailureTolerance": result.failure_tolerance,
+            "OptimisticFailureTolerance": result.failure_tolerance,
             "Servers": servers,
-            "Leader": next((one.id for one in found.servers if one.leader), ""),
-            "Voters": [one.id for one in found.servers if one.voter],
+            "Leader": next((server.id for server in result.servers if server.leader), ""),
+            "Voters": [server.id for server in result.servers if server.voter],
         }
     )
 
 
 async def _usage(request: Request) -> Answer[schemas.UsageReport]:
-    found = await request.cluster.read(GetUsage())
-    usage = request_types.expect(found.value, Usage)
+    result = await request.cluster.read(GetUsage())
+    usage = request_types.expect(result.value, Usage)
     counts: schemas.UsageOfDatacenter = {
         "Nodes": usage.nodes,
         "Services": usage.services,
@@ -235,9 +241,9 @@ async def _usage(request: Request) -> Answer[schemas.UsageReport]:
     return Answer(
         {
             "Usage": {request.agent.datacenter: counts},
-            "Index": found.index,
-            "LastContact": found.age_ms,
-            "KnownLeader": found.known_leader,
+            "Index": result.index,
+            "LastContact": result.age_ms,
+            "KnownLeader": result.known_leader,
         }
     )
 
@@ -256,8 +262,8 @@ def _keyring(request: Request) -> Answer:
     """Reject the request, because each server and agent has its own key pair. Invalid parameters
     get Consul's errors first."""
     key = request.decoded(_Key, "Bad request: Request decode failed").key if request.method != "GET" else ""
-    if fault := _relay_fault(request.first("relay-factor")) or _local_fault(request):
-        raise HttpError(400, f"Bad request: {fault}")
+    if problem := _relay_fault(request.first("relay-factor")) or _local_fault(request):
+        raise HttpError(400, f"Bad request: {problem}")
     _require_base64(request, key)
     raise HttpError(500, _NO_KEYRING)
 
@@ -286,8 +292,10 @@ def _require_base64(request: Request, key: str) -> None:
     try:
         binascii.a2b_base64(key, strict_mode=True)
     except ValueError as error:
-        fault = f"illegal base64 data at input byte {len(key) // 4 * 4}"
-        text = f"2 errors occurred:\n\t* WAN error: {fault}\n\t* {request.agent.datacenter} (LAN) error: {fault}\n\n"
+        problem = f"illegal base64 data at input byte {len(key) // 4 * 4}"
+        text = (
+            f"2 errors occurred:\n\t* WAN error: {problem}\n\t* {request.agent.datacenter} (LAN) error: {problem}\n\n"
+        )
         raise HttpError(500, text) from error
 
 

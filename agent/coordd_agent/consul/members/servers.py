@@ -41,13 +41,13 @@ async def _servers(request: Request) -> Answer:
 async def _told_by_leader(request: Request) -> Answer:
     """Return the servers as the leader sees them, with their progress. Raises: NoLeaderError."""
     servers = (await request.cluster.ask(ServersRequest(), Servers)).servers
-    leader = next((one for one in servers if one.leader), None)
+    leader = next((server for server in servers if server.leader), None)
     if leader is None:
         raise NoLeaderError("no server leads")
     info = await request.cluster.ask(InfoRequest(history=True), Info, server=leader.client_address)
     health, versions = await asyncio.gather(_health(request), _versions(request, servers))
     peers = {peer.id: peer for peer in info.peers}
-    states = {one.id: one for one in health.servers}
+    states = {server.id: server for server in health.servers}
     return Answer(
         {
             "Servers": [
@@ -97,7 +97,7 @@ async def _versions(request: Request, servers: Sequence[ServerInfo]) -> list[str
                 return str(info.figures.get("version", ""))
         return ""
 
-    return await asyncio.gather(*(ask(one.client_address) for one in servers))
+    return await asyncio.gather(*(ask(server.client_address) for server in servers))
 
 
 async def _health(request: Request) -> ClusterHealth:
@@ -140,7 +140,7 @@ def _agents(request: Request) -> Read:
 
 
 def _show_agents(found: Nodes) -> Json:
-    versions = {one.node: one.later.get("agent_version") for one in found.nodes}
+    versions = {node.node: node.later.get("agent_version") for node in found.nodes}
     return [{"Name": name, "Version": version} for name, version in versions.items() if version]
 
 
@@ -155,11 +155,11 @@ async def _known_servers(request: Request) -> tuple[ServerInfo, ...]:
 
 
 async def _leader(request: Request) -> Answer[str]:
-    return Answer(next((one.raft_address for one in await _known_servers(request) if one.leader), ""))
+    return Answer(next((server.raft_address for server in await _known_servers(request) if server.leader), ""))
 
 
 async def _peers(request: Request) -> Answer[list[str]]:
-    return Answer([one.raft_address for one in await _known_servers(request) if one.voter])
+    return Answer([server.raft_address for server in await _known_servers(request) if server.voter])
 
 
 async def _ready(request: Request) -> Answer[str]:
@@ -173,7 +173,7 @@ async def _ready(request: Request) -> Answer[str]:
 
 
 ENDPOINTS = (
-    Endpoint("GET", "/v1/coordd/servers", _servers, "Servers with their progress, and the leader's figures"),
+    Endpoint("GET", "/v1/coordd/servers", _servers, "Servers with their progress, and the leader's metrics"),
     Endpoint("GET", "/v1/coordd/agents", _agents, "Agents with their versions"),
     Endpoint(
         "GET",

@@ -61,7 +61,7 @@ from coordd_agent.httpserver.reply import TEXT
 
 async def _datacenters(request: Request) -> Answer:
     """Return the agent's own datacenter and the joined ones, the nearest first."""
-    names, faults = [request.agent.datacenter], []
+    names, problems = [request.agent.datacenter], []
     with suppress(CoorddError):
         names += await request.agent.datacenters.names()
     for fault_of in (
@@ -71,16 +71,16 @@ async def _datacenters(request: Request) -> Answer:
         try:
             fault_of()
         except HttpError as error:
-            faults.append(error.text)
-    if faults:  # Consul reports an error here, but still answers
-        return Answer("".join(faults).encode() + msgspec.json.encode(names), 400, TEXT)
+            problems.append(error.text)
+    if problems:  # Consul reports an error here, but still answers
+        return Answer("".join(problems).encode() + msgspec.json.encode(names), 400, TEXT)
     return Answer(names)
 
 
 async def _register(request: Request) -> Answer[bool]:
-    given = request.decoded(Registration)
-    request = await request.at(given.datacenter)
-    command = register_command(given)
+    payload = request.decoded(Registration)
+    request = await request.at(payload.datacenter)
+    command = register_command(payload)
     try:
         await request.cluster.write(command)
     except ConflictError as error:
@@ -94,14 +94,14 @@ async def _register(request: Request) -> Answer[bool]:
 
 
 async def _has_agent(request: Request, node: str) -> bool:
-    found = await request.cluster.find(ListChecks(node=node), Checks)
-    return any(one.check.id in RESERVED_CHECKS for one in found.checks)
+    result = await request.cluster.find(ListChecks(node=node), Checks)
+    return any(check.check.id in RESERVED_CHECKS for check in result.checks)
 
 
 async def _deregister(request: Request) -> Answer[bool]:
-    given = request.decoded(Deregistration)
-    request = await request.at(given.datacenter)
-    command = deregister_command(given)
+    payload = request.decoded(Deregistration)
+    request = await request.at(payload.datacenter)
+    command = deregister_command(payload)
     try:
         await request.cluster.write(command)
     except DeniedError:
@@ -117,8 +117,8 @@ async def _deregister(request: Request) -> Answer[bool]:
 async def _seen(request: Request, node: str) -> tuple[set[str], set[str]]:
     """Return the ids of the node's services and checks that the caller may see."""
     entries = (await request.cluster.find(NodeCatalog(node), Catalog)).entries
-    services = {one.service.id for entry in entries for one in entry.services}
-    return services, {one.check.id for entry in entries for one in entry.checks}
+    services = {service.service.id for entry in entries for service in entry.services}
+    return services, {check.check.id for entry in entries for check in entry.checks}
 
 
 async def _nodes(request: Request) -> Read[list[Node]]:
@@ -127,7 +127,7 @@ async def _nodes(request: Request) -> Read[list[Node]]:
 
     def show(found: Nodes) -> Json:
         nodes = unless_peer(request, found.nodes)
-        shown = [documents.node(one, request.agent.datacenter) for one in nodes if has_meta(one.meta, wanted)]
+        shown = [documents.node(node, request.agent.datacenter) for node in nodes if has_meta(node.meta, wanted)]
         return ordered(shown, lambda one: one["Node"])
 
     return Read(ListNodes(), show, filter="node")
@@ -200,7 +200,7 @@ def named(request: Request, what: str, missing: str) -> str:
 
 
 async def _node(request: Request) -> Read[NodeWithServices | None]:
-    return await _one_node(request, None, lambda services: {one["ID"]: one for one in services})
+    return await _one_node(request, None, lambda services: {service["ID"]: service for service in services})
 
 
 async def _node_services(request: Request) -> Read[NodeWithServices | None]:
@@ -228,7 +228,7 @@ async def _one_node(
 
 def _own(request: Request, entry: CatalogEntry, authorizer: Authorizer) -> list[Any]:
     """Return the coordd server that runs on this node, if the caller may see it."""
-    known = any(one.service.id == SERVERS for one in entry.services)
+    known = any(service.service.id == SERVERS for service in entry.services)
     server = None if known else server_of(request.agent, entry)
     return [server] if server is not None and may_see_service(authorizer, SERVERS) else []
 
@@ -237,8 +237,8 @@ async def _name_of(request: Request, name: str) -> str:
     """Return the name of the node with this name, or else with this id."""
     if (await request.cluster.find(NodeCatalog(name), Catalog)).entries:
         return name
-    found = await request.cluster.find(ListNodes(name.lower() if is_id(name) else ""), Nodes)
-    node = of_id(found.nodes, name, lambda one: one.node_id)
+    result = await request.cluster.find(ListNodes(name.lower() if is_id(name) else ""), Nodes)
+    node = of_id(result.nodes, name, lambda one: one.node_id)
     return node.node if node else name
 
 
@@ -295,7 +295,7 @@ ENDPOINTS = (
         "GET",
         "/v1/catalog/gateway-services/{gateway}",
         _gateway_services,
-        "What a gateway serves: nothing",
+        "A gateway's services: always none",
         Access("cluster", "service", named="gateway"),
     ),
     Endpoint("GET", "/v1/catalog/node/{node}", _node, "A node and the services on it", parameters=(FILTER,)),

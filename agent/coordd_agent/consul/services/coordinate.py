@@ -51,19 +51,19 @@ def _node(request: Request) -> Read[list[NodeCoordinate]]:
 async def _datacenters(request: Request) -> Answer[list[DatacenterCoordinates]]:
     """Return this datacenter alone, with the coordinates of the nodes on which its servers run."""
     known = dict((await request.cluster.find(ListCoordinates(), Coordinates)).nodes)
-    nodes = [one.node.node for one in await entries(request, SERVERS)]
+    nodes = [entry.node.node for entry in await entries(request, SERVERS)]
     shown = [_document(node, known.get(node, ORIGIN)) for node in nodes]
     return Answer([{"Datacenter": request.agent.datacenter, "AreaID": "wan", "Coordinates": shown}])
 
 
 async def _update(request: Request) -> Answer:
-    given = request.decoded(_Update)
-    request = await request.at(given.datacenter)
-    one = given.coord or Place()
+    payload = request.decoded(_Update)
+    request = await request.at(payload.datacenter)
+    one = payload.coord or Place()
     coordinate = Coordinate(one.vec, one.error, one.adjustment, one.height)
-    if fault := coordinate_fault(coordinate):
-        raise HttpError(500, fault)  # as Consul has it
-    await request.cluster.write(UpdateCoordinates(((given.node, coordinate),)))
+    if problem := coordinate_fault(coordinate):
+        raise HttpError(500, problem)  # as Consul has it
+    await request.cluster.write(UpdateCoordinates(((payload.node, coordinate),)))
     return Answer(content_type="")
 
 

@@ -103,7 +103,9 @@ def _if_passing(request: Request, show: Callable[[Health, bool], Json]) -> Calla
 
 async def _of_node(request: Request) -> Read[list[Check]]:
     query = ListChecks(node=named(request, "node", "Missing node name"))
-    return Read(query, lambda found: [check(one) for one in unless_peer(request, found.checks)], filter="check")
+    return Read(
+        query, lambda found: [check(check_info) for check_info in unless_peer(request, found.checks)], filter="check"
+    )
 
 
 async def _of_service(request: Request) -> Read[list[Check]]:
@@ -120,11 +122,15 @@ async def _checks(request: Request, query: ListChecks) -> Read[list[Check]]:
     nodes: set[str] = set()
     if wanted:
         found = await request.cluster.find(ListNodes(), Nodes)
-        nodes = {one.node for one in found.nodes if has_meta(one.meta, wanted)}
+        nodes = {node.node for node in found.nodes if has_meta(node.meta, wanted)}
     ordered = await in_order(request)
 
     def show(found: Checks) -> Json:
-        shown = [check(one) for one in unless_peer(request, found.checks) if not wanted or one.node in nodes]
+        shown = [
+            check(check_info)
+            for check_info in unless_peer(request, found.checks)
+            if not wanted or check_info.node in nodes
+        ]
         return ordered(shown, lambda one: one["Node"])
 
     return Read(query, show, filter="check")
@@ -136,7 +142,9 @@ def _times(request: Request) -> Read:
     service, node, status = (request.first(name) for name in ("service", "node", "status"))
 
     def of_service(found: Health) -> Json:
-        return shown({(one.node, one.check.id): one for entry in found.entries for one in entry.checks}.values())
+        return shown(
+            {(check.node, check.check.id): check for entry in found.entries for check in entry.checks}.values()
+        )
 
     def of_all(found: Checks) -> Json:
         return shown(found.checks)

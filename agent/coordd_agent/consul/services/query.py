@@ -51,8 +51,8 @@ _NO_BODY = Answer(content_type="")
 
 def _query(given: schemas.PreparedQuery) -> PreparedQuery:
     """Raises: HttpError for the first error, in the order in which Consul checks them."""
-    if fault := _fault(given):
-        raise HttpError(500, f"Invalid prepared query: {fault}")
+    if problem := _fault(given):
+        raise HttpError(500, f"Invalid prepared query: {problem}")
     service, template = given.service, given.template
     query = PreparedQuery(
         service=service.service,
@@ -66,7 +66,7 @@ def _query(given: schemas.PreparedQuery) -> PreparedQuery:
         service_meta=service.service_meta or {},
         mesh=service.connect,
         nearest_datacenters=service.failover.nearest_n,
-        datacenters=service.failover.datacenters or tuple(one.datacenter for one in service.failover.targets),
+        datacenters=service.failover.datacenters or tuple(target.datacenter for target in service.failover.targets),
         ttl=given.dns.ttl,
         template=bool(template.type),
         regexp=template.regexp,
@@ -94,15 +94,15 @@ def _fault(given: schemas.PreparedQuery) -> str:
     if not given.service.service:
         return "Must provide a Service name to query"
     failover = given.service.failover
-    names_peers = any(one.peer or not one.datacenter for one in failover.targets)
+    names_peers = any(target.peer or not target.datacenter for target in failover.targets)
     if given.service.peer or given.service.sameness_group or names_peers:
         return "there are no peers: leave out Peer and SamenessGroup, and name a Datacenter in each of Failover.Targets"
     if failover.nearest_n < 0:
         return f"Bad NearestN '{failover.nearest_n}', must be >= 0"
     if failover.targets and (failover.nearest_n or failover.datacenters):
         return "Targets cannot be populated with NearestN or Datacenters"
-    if fault := meta_fault(given.service.node_meta or {}, reserved=True):
-        return fault
+    if problem := meta_fault(given.service.node_meta or {}, reserved=True):
+        return problem
     try:
         ttl = parse_duration(given.dns.ttl) if given.dns.ttl else 0
     except JsonError as error:
@@ -141,21 +141,21 @@ def _document(found: PreparedQueryInfo, secrets: Mapping[str, str] = {}) -> sche
 
 
 async def _create(request: Request) -> Answer[schemas.Identity]:
-    given = request.decoded(schemas.PreparedQuery)
-    if given.id:
+    payload = request.decoded(schemas.PreparedQuery)
+    if payload.id:
         raise HttpError(500, "ID must be empty when creating a new prepared query")
     query_id = str(uuid.uuid4())
-    await _write(request, PutPreparedQuery(query_id, _query(given), secret_hash=_hash(request, given.token)))
+    await _write(request, PutPreparedQuery(query_id, _query(payload), secret_hash=_hash(request, payload.token)))
     return Answer({"ID": query_id})
 
 
 async def _replace(request: Request) -> Answer:
-    given = request.decoded(schemas.PreparedQuery) if request.body else schemas.PreparedQuery()
+    payload = request.decoded(schemas.PreparedQuery) if request.body else schemas.PreparedQuery()
     query_id = _id_to_change(request)
     if not await _stored(request, query_id):
         raise _not_there(query_id)
     await _write(
-        request, PutPreparedQuery(query_id, _query(given), create=False, secret_hash=_hash(request, given.token))
+        request, PutPreparedQuery(query_id, _query(payload), create=False, secret_hash=_hash(request, payload.token))
     )
     return _NO_BODY
 
@@ -182,10 +182,10 @@ def _not_there(query_id: str) -> HttpError:
 async def _stored(request: Request, query_id: str) -> bool:
     """Return whether the query exists, even if the caller may not see it."""
     try:
-        found = await request.cluster.find(FindPreparedQuery(query_id), PreparedQueries)
+        result = await request.cluster.find(FindPreparedQuery(query_id), PreparedQueries)
     except InvalidError:  # a template, which has no instances by its id
         return True
-    return any(one.id == query_id and not one.query.template for one in found.queries)
+    return any(query.id == query_id and not query.query.template for query in result.queries)
 
 
 def _hash(request: Request, token: str) -> bytes:
@@ -222,7 +222,7 @@ def _not_applied(fault: str) -> HttpError:
 
 async def _list(request: Request) -> Read[list[schemas.PreparedQuery]]:
     secrets = await visible_secrets(request)
-    return Read(ListPreparedQueries(), lambda found: [_document(one, secrets) for one in found.queries])
+    return Read(ListPreparedQueries(), lambda found: [_document(query, secrets) for query in found.queries])
 
 
 async def _get(request: Request) -> Read[list[schemas.PreparedQuery]]:
@@ -233,7 +233,7 @@ async def _get(request: Request) -> Read[list[schemas.PreparedQuery]]:
     secrets = await visible_secrets(request)
 
     def show(found: PreparedQueries) -> list[schemas.PreparedQuery] | Answer:
-        return [_document(one, secrets) for one in found.queries] or _DELETED
+        return [_document(query, secrets) for query in found.queries] or _DELETED
 
     return Read(ListPreparedQueries(query_id), show)
 
@@ -241,10 +241,10 @@ async def _get(request: Request) -> Read[list[schemas.PreparedQuery]]:
 async def _require_shown(request: Request, query_id: str, asked: str) -> None:
     """Raises: HttpError if the caller may not see the query. `asked` is the name or id in the
     request."""
-    found = await request.cluster.read(ListPreparedQueries(query_id))
-    if isinstance(found.value, PreparedQueries) and found.value.queries:
+    result = await request.cluster.read(ListPreparedQueries(query_id))
+    if isinstance(result.value, PreparedQueries) and result.value.queries:
         return
-    if not found.filtered:
+    if not result.filtered:
         raise HttpError(404, _NOT_FOUND)
     # The servers have left the query out, because the caller may not see it.
     accessor = (await request.cluster.authorizer()).accessor
@@ -254,23 +254,23 @@ async def _require_shown(request: Request, query_id: str, asked: str) -> None:
 
 async def _find(request: Request) -> PreparedQueryInfo:
     try:
-        found = await request.cluster.find(FindPreparedQuery(request.arguments["id"]), PreparedQueries)
+        result = await request.cluster.find(FindPreparedQuery(request.arguments["id"]), PreparedQueries)
     except InvalidError as error:
         raise HttpError(500, error.text, read=True) from error
-    if not found.queries:
+    if not result.queries:
         raise HttpError(404, _NOT_FOUND)
-    return found.queries[0]
+    return result.queries[0]
 
 
 async def _execute(request: Request) -> Read[schemas.QueryResult]:
     limit, mesh = _limit(request), _mesh(request)
-    found = await _find(request)
-    query = found.query
+    result = await _find(request)
+    query = result.query
     if mesh:
-        found = msgspec.structs.replace(found, query=msgspec.structs.replace(query, mesh=True))
+        result = msgspec.structs.replace(result, query=msgspec.structs.replace(query, mesh=True))
     nearest = await by_distance(request, request.first("near") or query.near, itself_first=True)
-    servers = await entries(request, query.service) if not found.query.mesh else ()
-    remote = await _failover(request, found) if query.datacenters or query.nearest_datacenters else None
+    servers = await entries(request, query.service) if not result.query.mesh else ()
+    remote = await _failover(request, result) if query.datacenters or query.nearest_datacenters else None
 
     def show(health: Health) -> schemas.QueryResult:
         known, datacenter = chosen(query, Health(health.entries or servers)), request.agent.datacenter
@@ -288,7 +288,7 @@ async def _execute(request: Request) -> Read[schemas.QueryResult]:
             **_about(request),
         }
 
-    return Read(instances_query(found), show, waits=False)
+    return Read(instances_query(result), show, waits=False)
 
 
 async def _failover(request: Request, found: PreparedQueryInfo) -> Failover | None:
@@ -318,11 +318,11 @@ def _mesh(request: Request) -> bool:
 async def _explain(request: Request) -> Read[schemas.QueryExplanation]:
     """Return the query with its template filled in, if the caller may read the definition."""
     _limit(request)
-    found = await _find(request)
-    await _require_shown(request, found.id, request.arguments["id"])
+    result = await _find(request)
+    await _require_shown(request, result.id, request.arguments["id"])
 
     def show(again: PreparedQueries) -> schemas.QueryExplanation:
-        return {"Query": _document(again.queries[0] if again.queries else found), **_about(request)}
+        return {"Query": _document(again.queries[0] if again.queries else result), **_about(request)}
 
     return Read(FindPreparedQuery(request.arguments["id"]), show, waits=False)
 

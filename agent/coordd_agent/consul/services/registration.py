@@ -91,19 +91,19 @@ class Deregistration(msgspec.Struct, rename="pascal"):
 
 def register_command(given: Registration) -> Register:
     checks = given.checks + ([given.check] if given.check is not None else [])
-    if any(one.peer_name for one in (given, given.service, *checks) if one is not None):
+    if any(check_info.peer_name for check_info in (given, given.service, *checks) if check_info is not None):
         raise HttpError(500, "cannot register requests with PeerName in them")
     if not given.node:
         raise HttpError(400, "Must provide node")
-    if fault := uuid_fault(given.node_id):
-        raise HttpError(400, f"Bad node ID: {fault}")
+    if problem := uuid_fault(given.node_id):
+        raise HttpError(400, f"Bad node ID: {problem}")
     if not given.address and not given.skip_node_update:
         raise HttpError(400, "Must provide address if SkipNodeUpdate is not set")
     node, service = read_node(given), described_service(given.service) if given.service is not None else {}
     for one in checks:
         if one.node and one.node.lower() != given.node.lower():
             raise HttpError(500, f'check node "{one.node}" does not match node "{given.node}"')
-    definitions = [check_definition(one) for one in checks]
+    definitions = [check_definition(check_info) for check_info in checks]
     last_details = {details.id: details for _, details in definitions}
     return Register(
         **(node | service | {"later_fields": node["later_fields"] + service.get("later_fields", ())}),
@@ -146,9 +146,9 @@ def described_service(given: Service) -> dict[str, Any]:
 
 def _mesh_for(given: Service, service: ServiceDefinition) -> str:
     """Return the service that this instance serves in the mesh, or "". Raises: HttpError."""
-    if faults := list(_proxy_faults(given, service.port)):
-        count = "1 error" if len(faults) == 1 else f"{len(faults)} errors"
-        raise HttpError(400, f"{count} occurred:\n" + "".join(f"\t* {fault}\n" for fault in faults) + "\n")
+    if problems := list(_proxy_faults(given, service.port)):
+        count = "1 error" if len(problems) == 1 else f"{len(problems)} errors"
+        raise HttpError(400, f"{count} occurred:\n" + "".join(f"\t* {problem}\n" for problem in problems) + "\n")
     if given.kind == _PROXY:
         return given.proxy["DestinationServiceName"]
     return service.name if given.connect.get("Native") else ""

@@ -20,7 +20,7 @@ from coordd_agent.catalog.locality import seconds_from
 from coordd_agent.consul.caller import Caller
 from coordd_agent.consul.endpoint import Json, Parameter, Request
 
-FILTER = Parameter("filter", "An expression that the items must fit")
+FILTER = Parameter("filter", "A filter expression that the items must match")
 NEAR = Parameter("near", "The nearest first, seen from this node; `_agent` is this agent's")
 NODE_META = Parameter("node-meta", "Only on nodes with this metadata, `key:value`", repeated=True)
 TAG = Parameter("tag", "Only instances with this tag", repeated=True)
@@ -43,8 +43,8 @@ async def by_distance(request: Request, near: str | None = None, *, itself_first
     if not near:
         return lambda items, node_of: items
     near = await _node_of(request, near)
-    found = await request.cluster.find(ListCoordinates(), Coordinates)
-    places = {node.lower(): one for node, one in found.nodes}
+    result = await request.cluster.find(ListCoordinates(), Coordinates)
+    places = {node.lower(): one for node, one in result.nodes}
     seconds = seconds_from(near, places, itself_first=itself_first)
     return lambda items, node_of: sorted(items, key=lambda item: seconds(node_of(item)))
 

@@ -25,7 +25,7 @@ _MAX_CANDIDATES = 8
 
 def server_of(agent: AboutAgent, entry: CatalogEntry) -> ServiceInfo | None:
     """Return the server that runs on this node, or None."""
-    found = next((one for one in agent.servers if _runs_on(one, entry)), None)
+    found = next((server for server in agent.servers if _runs_on(server, entry)), None)
     return server_entry(found, entry.node).service if found is not None else None
 
 
@@ -34,23 +34,25 @@ async def entries(request: Request, service: str) -> tuple[HealthEntry, ...]:
     if service.lower() != SERVERS:
         return ()
     authorizer = await request.cluster.authorizer()
-    servers = [one for one in request.agent.servers if may_see_server(authorizer, server_name(one.id))]
+    servers = [server for server in request.agent.servers if may_see_server(authorizer, server_name(server.id))]
     known = (await request.cluster.find(ListNodes(), Nodes)).nodes
-    return tuple([await _entry(request.cluster, one, known) for one in servers])
+    return tuple([await _entry(request.cluster, server, known) for server in servers])
 
 
 async def _entry(cluster: Caller, server: ServerInfo, nodes: tuple[NodeInfo, ...]) -> HealthEntry:
     name, host = server_name(server.id), host_of(server)
-    candidates = [one.node for one in nodes if one.node.lower() == name.lower() or one.address == host]
+    candidates = [node.node for node in nodes if node.node.lower() == name.lower() or node.address == host]
     for candidate in sorted(candidates, key=lambda one: one.lower() != name.lower())[:_MAX_CANDIDATES]:
-        found = await cluster.find(NodeCatalog(candidate), Catalog)
-        if found.entries and _runs_on(server, found.entries[0]):
-            entry = found.entries[0]
-            return server_entry(server, entry.node, tuple(one for one in entry.checks if not one.check.service_id))
+        result = await cluster.find(NodeCatalog(candidate), Catalog)
+        if result.entries and _runs_on(server, result.entries[0]):
+            entry = result.entries[0]
+            return server_entry(
+                server, entry.node, tuple(check for check in entry.checks if not check.check.service_id)
+            )
     return server_entry(server)
 
 
 def _runs_on(server: ServerInfo, entry: CatalogEntry) -> bool:
     if entry.node.node.lower() == server_name(server.id).lower():
         return True
-    return entry.node.address == host_of(server) and any(one.check.id == NODE_CHECK for one in entry.checks)
+    return entry.node.address == host_of(server) and any(check.check.id == NODE_CHECK for check in entry.checks)

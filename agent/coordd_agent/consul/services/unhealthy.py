@@ -42,24 +42,24 @@ async def _troubles(request: Request) -> Answer:
     if read_options(request.parameters).index:
         await asyncio.sleep(-time.monotonic() % _TOGETHER_S)
         request.cluster.allow(REQUEST_S)  # the wait has used up the deadline
-    found = (await request.cluster.find(ListServices(troubles=True), ServiceNames)).troubles
-    if found is None:
-        found = await _of_older_servers(request)
+    result = (await request.cluster.find(ListServices(troubles=True), ServiceNames)).troubles
+    if result is None:
+        result = await _of_older_servers(request)
     shown: Json = {
         "Nodes": [
-            {"Name": one.name, "Status": one.status, "Reason": one.reason, "Since": moment(one.since)}
-            for one in found.nodes
+            {"Name": node.name, "Status": node.status, "Reason": node.reason, "Since": moment(node.since)}
+            for node in result.nodes
         ],
         "Services": [
             {
-                "Name": one.name,
-                "Status": one.status,
-                "Reason": one.reason,
-                "Serving": one.serving,
-                "Instances": one.instances,
-                "Since": moment(one.since),
+                "Name": service.name,
+                "Status": service.status,
+                "Reason": service.reason,
+                "Serving": service.serving,
+                "Instances": service.instances,
+                "Since": moment(service.since),
             }
-            for one in found.services
+            for service in result.services
         ],
     }
     return Answer(shown, headers=about_read(changed, read_options(request.parameters).consistency, request.token))
@@ -105,13 +105,13 @@ def _counts(one: CheckInfo) -> bool:
 def _service(name: str, checks: Sequence[CheckInfo], instances: Sequence[HealthEntry]) -> Trouble:
     if not instances:
         return Trouble(name, status_of(checks))
-    statuses = [status_of(filter(_counts, one.checks)) for one in instances]
-    return trouble_of(name, statuses, _reason(check for one in instances for check in one.checks))
+    statuses = [status_of(filter(_counts, instance.checks)) for instance in instances]
+    return trouble_of(name, statuses, _reason(check for instance in instances for check in instance.checks))
 
 
 def _reason(checks: Iterable[CheckInfo]) -> str:
     """Return the reason that somebody gave for maintenance, or ""."""
-    return next((one.check.notes for one in checks if in_maintenance(one.check.id) is not None), "")
+    return next((check.check.notes for check in checks if in_maintenance(check.check.id) is not None), "")
 
 
 ENDPOINTS = (
