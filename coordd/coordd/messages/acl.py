@@ -1,8 +1,8 @@
-"""Commands that change access control in Consul's form, and the records of tokens and roles.
+"""Consul-style ACL commands, and the records of tokens and roles.
 
 Policies are identified by id, but tokens and roles link to them by name. A renamed policy keeps its
-links. The client draws the secret of a token. The log and the state only hold its SHA-256, and a
-sealed copy that only the holder of a management token can open (`access/sealing.py`).
+links. The client generates a token's secret. The log and the state hold only its SHA-256, and a
+sealed copy that only a management token can open (`access/sealing.py`).
 """
 
 from typing import Annotated, Literal, TypeAlias
@@ -15,7 +15,7 @@ BindType: TypeAlias = Literal["service", "node", "role", "policy"]
 
 
 class ServiceIdentity(RecordShape, frozen=True):
-    """Grants the right to register this service and to see all others."""
+    """Grants permission to register this service and to discover all others."""
 
     service: str
     datacenters: tuple[str, ...] = ()
@@ -24,7 +24,7 @@ class ServiceIdentity(RecordShape, frozen=True):
 
 
 class NodeIdentity(RecordShape, frozen=True):
-    """Grants the right to register this node and to see all services."""
+    """Grants permission to register this node and to discover all services."""
 
     node: str
     datacenter: str
@@ -41,7 +41,7 @@ class TemplatedPolicy(RecordShape, frozen=True):
 
 
 class Grants(RecordShape, frozen=True):
-    """The rights that tokens and roles can both have."""
+    """The permissions that both tokens and roles can have."""
 
     policies: tuple[str, ...] = ()
     """Names of policies, which may be those of `access.builtin`."""
@@ -56,8 +56,8 @@ class AclConfigure(CommandOfLevel2, frozen=True, tag="ac"):
 
     default: Literal["deny", "allow"] = "deny"
     disabled: Annotated[bool, since(5)] = False
-    """Turn ACLs off: everybody may do everything until they are enabled again. Tokens, roles and
-    policies stay."""
+    """Disable ACLs: everything is allowed until they are enabled again. Tokens, roles and policies
+    are kept."""
 
 
 class AclStart(CommandOfLevel2, frozen=True, tag="ae"):
@@ -134,8 +134,7 @@ class AclSetToken(CommandOfLevel2, frozen=True, tag="aj"):
 
 
 class AclEnrol(CommandOfLevel2, frozen=True, tag="ar"):
-    """Create the token for the agent of a host, on behalf of somebody with a join token. Repeated
-    requests give the same token."""
+    """Create the token for a host's agent, authorized by a join token. Idempotent."""
 
     accessor: str
     secret_hash: bytes
@@ -166,7 +165,7 @@ class AclSetMethod(CommandOfLevel2, frozen=True, tag="al"):
     max_ttl_ms: int = 0
     locality: str = ""
     config: str = "{}"
-    """A JSON text."""
+    """A JSON string."""
 
 
 class AclRemoveMethod(CommandOfLevel2, frozen=True, tag="am"):

@@ -1,4 +1,4 @@
-"""Settings of autopilot, as Consul calls it: what the cluster does by itself about its servers."""
+"""Settings of autopilot, which manages the cluster's servers automatically, as in Consul."""
 
 from typing import Annotated
 
@@ -30,7 +30,7 @@ class SetAutopilot(CommandOfLevel2, frozen=True, tag="oc"):
     cas: Index | None = None
     """Do this only if the modify index of the present settings equals this."""
     admit: Annotated[bool | None, since(7)] = None
-    """Whether the leader admits new servers by itself (`server/leader/auto_join.py`). None leaves
+    """Whether the leader adds new servers automatically (`server/leader/auto_join.py`). None leaves
     this unchanged, because Consul's clients write back only the settings that they know."""
 
 

@@ -9,10 +9,11 @@ from coordd.messages.command import CheckStatus
 
 
 class CheckSpec(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
-    """Says how to find out whether something is healthy. Exactly one field chooses the kind."""
+    """A health check's configuration. Exactly one field selects the kind of check."""
 
     id: str = ""
-    """If empty, `service:<service id>`, and `:2`, `:3`, … behind that for further checks of it."""
+    """Defaults to `service:<service id>`, with the suffix `:2`, `:3`, … for the service's further
+    checks."""
     name: str = ""
     http: str = ""
     method: str = "GET"

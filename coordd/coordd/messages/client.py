@@ -35,8 +35,8 @@ Consistency: TypeAlias = Literal["default", "consistent", "stale"]
 
 
 class Write(Wire, frozen=True, tag="w"):
-    """Apply one command. With `client` 0 the client never sends it again once a leader may have
-    received it."""
+    """Apply one command. With `client` 0 it is not deduplicated, so the client never retries it
+    once a leader may have received it."""
 
     command: msgspec.Raw
     client: int = 0
@@ -45,8 +45,8 @@ class Write(Wire, frozen=True, tag="w"):
 
 
 class Read(Wire, frozen=True, tag="r"):
-    """Run a query. With `index` above 0 the server answers when something has changed after that
-    index, or after `wait_ms`."""
+    """Run a query. With `index` above 0 it is a blocking query: the server replies after a change
+    past that index, or after `wait_ms`."""
 
     query: Query
     consistency: Consistency = "default"
@@ -81,21 +81,21 @@ class Credit(Wire, frozen=True, tag="c"):
 class Unsubscribe(Wire, frozen=True, tag="u"):
     subscription: int
     request: int = 0
-    """The id of a read whose answer nobody waits for any more. The subscription is 0 then. Servers
-    of an earlier version go on waiting."""
+    """The id of a blocking query to cancel; `subscription` is then 0. Older servers ignore this and
+    keep waiting."""
 
 
 class Keepalive(Wire, frozen=True, tag="k"):
-    """Renew everything that waits for this connection at the server, and the registration `client`
-    if it is not 0. Reply: Ok.
+    """Renew this connection's subscriptions and waits, and the registration `client` unless it is
+    0. Reply: Ok.
 
-    With `client` 0 the reply tells about subscriptions. Ok: they show a current state. Error
-    `not-found`: there are none for this client. Error `no-leader`: changes may have been missed.
+    With `client` 0 the reply reports on subscriptions. Ok: they are up to date. Error `not-found`:
+    this client has none. Error `no-leader`: changes may have been missed.
     """
 
     client: int = 0
     leaving: bool = False
-    """The client ends, so its registration may be deleted soon."""
+    """The client is closing, so its registration may be deleted soon."""
 
 
 class RenewSession(Wire, frozen=True, tag="sr"):
@@ -112,18 +112,18 @@ class RenewSession(Wire, frozen=True, tag="sr"):
 
 
 class AgentBeat(Wire, frozen=True, tag="ab"):
-    """Tell the leader that the agent of this node lives. Any server takes this and forwards it.
-    Reply: BeatTaken, or Error: `not-found` if the catalog does not have the node, `conflict` if the
-    node belongs to another agent, `no-leader` if the leader can't be reached."""
+    """An agent's heartbeat. Any server accepts it and forwards it to the leader. Reply:
+    HeartbeatAck, or Error: `not-found` if the node is not in the catalog, `conflict` if another
+    agent owns the node, `no-leader` if the leader is unreachable."""
 
     node: str
     node_id: str = ""
     run: str = ""
-    """The agent's process (`command.AgentRun`). With "" nobody checks to whom the node belongs."""
+    """The agent's run id (`command.AgentRun`). With "", node ownership is not checked."""
     coordinate: Coordinate | None = None
-    """Where the agent believes to be in the network."""
+    """The agent's network coordinate."""
     measured_server: str = ""
-    """The server that answered the previous beat, after `round_trip_us`."""
+    """The server that answered the previous heartbeat, in `round_trip_us`."""
     round_trip_us: int = 0
 
 
@@ -135,20 +135,20 @@ class ServersRequest(Wire, frozen=True, tag="sv"):
 
 
 class InfoRequest(Wire, frozen=True, tag="if"):
-    """Return figures about this server, for `coordctl info`."""
+    """Return this server's metrics, for `coordctl info`."""
 
     history: bool = False
 
 
 class BootstrapRequest(Wire, frozen=True, tag="ob"):
-    """Found the cluster from this server's configuration file. If there is a cluster already, this
-    needs operator:write."""
+    """Bootstrap the cluster from this server's configuration file. If a cluster already exists,
+    this needs operator:write."""
 
 
 class AddServerRequest(Wire, frozen=True, tag="oa"):
-    """Add a server. Permission: operator:write. The leader first waits for the new server's hello.
-    The reply is Ok when the server is a learner in a committed configuration. It becomes a voter by
-    itself, unless `learner` is set."""
+    """Add a server. Permission: operator:write. The leader first waits for the new server's hello,
+    and replies Ok once it is a learner in a committed configuration. It is promoted to voter
+    automatically, unless `learner` is set."""
 
     name: str
     raft_address: str
@@ -277,7 +277,7 @@ class ReadResult(Wire, frozen=True, tag="rd"):
     blocking read."""
     value: QueryResult
     age_ms: int = 0
-    """How long ago this state was surely current; 0 for default and consistent reads."""
+    """Upper bound on the staleness of this state; 0 for default and consistent reads."""
     known_leader: bool = True
     filtered: bool = False
     """Whether rows were left out because the token may not see them."""
@@ -306,7 +306,7 @@ class Renewed(Wire, frozen=True, tag="rw"):
 
 class BeatTaken(Wire, frozen=True, tag="bt"):
     interval_ms: int
-    """How long to wait before the next beat. This grows with the number of nodes."""
+    """Delay until the next heartbeat. It grows with the number of nodes."""
     server: str = ""
     """Identity of the server that answers."""
     coordinate: Coordinate | None = None
@@ -346,9 +346,14 @@ class Servers(Wire, frozen=True, tag="sl"):
     """The state of the server that answers, if it was asked for."""
 
     def from_afar(self) -> tuple[ServerElsewhere, ...]:
-        """Return how another cluster can find these servers: by names too, where there are names."""
-        found = {(address, one.public_key) for one in self.servers for address in (one.client_address, one.client_name)}
-        return tuple(ServerElsewhere(*one) for one in sorted(found) if one[0])
+        """Return the addresses, numeric and by host name, at which a remote cluster can reach these
+        servers."""
+        pairs = {
+            (address, entry.public_key)
+            for entry in self.servers
+            for address in (entry.client_address, entry.client_name)
+        }
+        return tuple(ServerElsewhere(*one) for one in sorted(pairs) if one[0])
 
 
 class PeerInfo(Row, frozen=True):
@@ -367,12 +372,13 @@ class PeerInfo(Row, frozen=True):
 
 
 class Info(Wire, frozen=True, tag="in"):
-    """Figures of a server by name: role, term, leader, commit_index, applied_index, last_index, …"""
+    """A server's metrics by name, in `figures`: role, term, leader, commit_index, applied_index,
+    last_index, …"""
 
     figures: dict[str, str | int | float | bool]
     peers: tuple[PeerInfo, ...] = ()
     history: tuple[Sample, ...] = ()
-    """Figures of the last minutes, the oldest first, if they were asked for."""
+    """Metrics of the last few minutes, oldest first, if requested."""
 
 
 class ServerHealth(Row, frozen=True):

@@ -32,7 +32,7 @@ class Coordinate(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
 
     vector: Vector = (0.0,) * DIMENSIONS
     error: float = MAX_ERROR
-    """How far estimates with this position are off, as a share."""
+    """The relative error of estimates based on this position."""
     adjustment: float = 0.0
     height: float = MIN_HEIGHT
 

@@ -1,20 +1,19 @@
-"""Joined datacenters: other clusters, under the names by which this one knows them.
+"""Federation: remote datacenters that this cluster has joined, under their local names.
 
-A caller asks his own servers, and a server passes the request on. The reply is the one that the
-inner request gets there:
+A client sends a request to its own servers, which forward it and return the remote reply:
 
     Request(…, token, budget, Elsewhere("dc2", Read(ServiceHealth("web"))))  ->
                                                                              <- the reply of dc2
 
-Two clusters join by one file (`coordctl datacenter invite` and `join`):
+Two clusters join through an invitation file (`coordctl datacenter invite` and `join`):
 
-    dc1: InviteDatacenter(hash of a secret, what the guest may do)
+    dc1: InviteDatacenter(hash of a secret, the guest's permissions)
                                                    the file has the secret, and the servers of dc1
-    dc2: JoinDatacenter("dc1", …)                  dc2 can ask dc1 from now on
-    dc2: Elsewhere("dc1", JoinDatacenter("dc2", …, secret))     and dc1 can ask dc2
+    dc2: JoinDatacenter("dc1", …)                  dc2 can now forward to dc1
+    dc2: Elsewhere("dc1", JoinDatacenter("dc2", …, secret))     and dc1 to dc2
 
-Each side draws the token that its servers show to the other one, which gets only its hash and binds
-it to the name. From then on this token proves who speaks for that datacenter.
+Each side generates the token that its servers present. The other side gets only the hash and binds
+it to the datacenter's name, so the token authenticates that datacenter.
 """
 
 from typing import Annotated
@@ -27,22 +26,21 @@ from coordd.types import Index
 
 
 class Elsewhere(Wire, frozen=True, tag="dc"):
-    """Ask another datacenter. Any server takes this. The token of the request must be one of that
-    datacenter, which judges it. Error `no-path` comes at once if no datacenter of this name is
-    joined, or if none of its servers can be reached. The request then had no effect."""
+    """Forward a request to a remote datacenter. Any server accepts this. The remote datacenter
+    authorizes the request, so the token must be valid there. Error `no-path`, without effect, is
+    returned immediately if the datacenter is not joined or is unreachable."""
 
     datacenter: str
     body: msgspec.Raw
-    """The encoded `client.Body` for the other side. Servers here pass it on as it is."""
+    """The encoded `client.Body`, which is forwarded unchanged."""
     service: str = ""
-    """For failover, whose callers have no token of the other side: the body reads the health of
-    this service. The token of the request is then one of *this* cluster, which must allow
-    `service:read`, and this cluster's servers ask with their own token there. They return only
-    the instances that the caller may read by this cluster's rules."""
+    """For failover, where callers have no remote token: the body reads this service's health. The
+    request's token is then a *local* one with `service:read`, and the servers forward with their
+    own token. They return only instances that the caller may read under local rules."""
     prepared: str = ""
-    """With `service`: id or name of the prepared query of *this* cluster that fails over. If it has
-    a token, that one is judged in place of the caller's, and only what the query chooses is
-    returned. An older server ignores this."""
+    """With `service`: id or name of the *local* prepared query that fails over. If the query has a
+    token, it is authorized instead of the caller's, and only instances that the query selects are
+    returned. Older servers ignore this."""
 
 
 class ServerElsewhere(RecordShape, frozen=True):
@@ -51,16 +49,17 @@ class ServerElsewhere(RecordShape, frozen=True):
 
 
 class Offer(RecordShape, frozen=True):
-    """What the servers of another cluster may do here."""
+    """The permissions granted to a remote cluster's servers."""
 
     accessor: str
-    """Of the token that is made for them."""
+    """Accessor of the token created for them."""
     rules: str = ""
-    """Of its policy, in the form of `access.rules`. Without any, the token only proves who they are."""
+    """The token's policy, in the form of `access.rules`. Without rules, the token only
+    authenticates."""
 
 
 class InviteDatacenter(CommandOfLevel7, frozen=True, tag="di"):
-    """Let one other cluster join this one, if it shows the secret in time. Permission:
+    """Let one other cluster join by presenting the secret before it expires. Permission:
     operator:write, and acl:write for an offer with rules."""
 
     secret_hash: bytes
@@ -71,9 +70,8 @@ class InviteDatacenter(CommandOfLevel7, frozen=True, tag="di"):
 
 
 class JoinDatacenter(CommandOfLevel7, frozen=True, tag="dj"):
-    """Know another cluster under this name from now on. From an operator, the same command again
-    renews what is known of it. Permission: as for `InviteDatacenter`, or an invitation, which only
-    adds a name."""
+    """Add a remote datacenter under this name. An operator can repeat the command to update it.
+    Permission: as for `InviteDatacenter`, or an invitation, which can only add a name."""
 
     name: str
     cluster_id: str
@@ -91,7 +89,7 @@ class JoinDatacenter(CommandOfLevel7, frozen=True, tag="dj"):
 
 
 class RenewDatacenter(CommandOfLevel7, frozen=True, tag="dr"):
-    """Keep the present servers of a joined datacenter. The leader proposes this."""
+    """Update the server list of a joined datacenter. The leader proposes this."""
 
     name: str
     cluster_id: str
@@ -99,8 +97,8 @@ class RenewDatacenter(CommandOfLevel7, frozen=True, tag="dr"):
 
 
 class LeaveDatacenter(CommandOfLevel7, frozen=True, tag="dl"):
-    """Ask this datacenter nothing any more, and delete the token and the policy that were made for
-    its servers. Nothing else is deleted, here or there."""
+    """Stop forwarding to this datacenter, and delete the token and policy created for its servers.
+    Nothing else is deleted on either side."""
 
     name: str
 
@@ -118,17 +116,17 @@ class DatacenterInfo(Row, frozen=True):
     name: str
     cluster_id: str
     up: bool
-    """Whether requests are passed on now."""
+    """Whether requests are currently forwarded."""
     round_trip_us: int = 0
     """The smallest of the last round trips; 0 if there was none."""
     contact_ms: int = -1
     """How long ago the datacenter last answered; -1 if it has never done so."""
     requests: int = 0
-    """Requests that this server has passed on since it started."""
+    """Requests that this server has forwarded since it started."""
     refused: int = 0
-    """Requests that it has not passed on, because there was no path or no room."""
+    """Requests rejected because the WAN link was down or at capacity."""
     fault: str = ""
-    """Why the datacenter can't be asked, or ""."""
+    """Why the datacenter is unreachable, or ""."""
     joined: Index = 0
 
 

@@ -80,8 +80,8 @@ class ServiceDetails(_Record, frozen=True):
 
 
 class LaterFields(_Record, frozen=True):
-    """Fields of a node, service or check that `coordd.services` lists, and for which the structs of
-    the first version have no place. A new one needs neither a feature level nor a column."""
+    """Extension fields of a node, service or check: those listed in `coordd.services` that the
+    original structs lack. Adding one needs neither a feature level nor a column."""
 
     thing: Literal["node", "service", "check"]
     id: str
@@ -103,9 +103,10 @@ class AgentRun(_Record, frozen=True):
     """One run of an agent's process, which can own a node (`state/services/ownership.py`)."""
 
     id: str
-    """Drawn when the process starts."""
+    """Generated when the process starts."""
     before: tuple[str, ...] = ()
-    """Earlier runs with the same data folder, beginning with the last one that the catalog knows."""
+    """Earlier runs with the same data directory, starting with the last one that the catalog
+    knows."""
     insists: bool = False
-    """The agent was told that its node belongs to another run, but it is still alive. A late
-    command of an ended run never says this."""
+    """The agent learned that another run owns its node, but is still alive. A delayed command from
+    an exited run never sets this."""

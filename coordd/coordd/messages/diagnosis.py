@@ -1,4 +1,4 @@
-"""Describes what is wrong with a server, by its figures (`client.Info`), for operators."""
+"""Diagnoses a server's problems from its metrics (`client.Info`), for operators."""
 
 from collections.abc import Mapping
 
@@ -6,24 +6,24 @@ _MIB = 1024 * 1024
 
 
 def troubles_of(name: str, figures: Mapping[str, str | int | float | bool]) -> list[str]:
-    """Return a sentence for each trouble of a server. Missing figures count as no trouble."""
+    """Return one message per problem of a server. A missing metric is not a problem."""
     lacks, missing, ahead = (
         float(figures.get(key, 0)) for key in ("disk_lacks_bytes", "entries_forgotten", "clock_ahead_seconds")
     )
-    found = []
+    problems = []
     if figures.get("disk_full"):
         needed = f"{lacks / _MIB:.1f} MiB more are free" if lacks else "some space is free"
-        found.append(f"{name}: disk full, writes are refused there until {needed}")
+        problems.append(f"{name}: disk full, writes are refused there until {needed}")
     if missing:
-        found.append(
+        problems.append(
             f"{name}: it was started with an older copy of its data, or its disk has lost some: {missing:.0f} entries that it had"
             " acknowledged were missing"
         )
     if slow := float(figures.get("disk_slow_seconds", 0)):
-        found.append(f"{name}: its disk is slow: the last write took {slow:.1f} s")
+        problems.append(f"{name}: its disk is slow: the last write took {slow:.1f} s")
     if ahead:
-        found.append(f"{name}: its clock is {span(abs(ahead))} {'ahead of' if ahead > 0 else 'behind'} the others")
-    return found
+        problems.append(f"{name}: its clock is {span(abs(ahead))} {'ahead of' if ahead > 0 else 'behind'} the others")
+    return problems
 
 
 def span(seconds: float) -> str:

@@ -17,8 +17,8 @@ def parse_duration(text: str) -> int:
     while at < len(rest) and (part := _PART.match(rest, at)):
         whole, _, fraction = part[1].partition(".")
         if not (unit := _UNITS.get(part[2], 0)):
-            fault = f'unknown unit "{part[2]}"' if part[2] else "missing unit"
-            raise ValueError(f'time: {fault} in duration "{text}"')
+            problem = f'unknown unit "{part[2]}"' if part[2] else "missing unit"
+            raise ValueError(f'time: {problem} in duration "{text}"')
         total += int(whole or "0") * unit + int(fraction or "0") * unit // 10 ** len(fraction)
         at = part.end()
     if not rest or at < len(rest) or total > _LONGEST:

@@ -30,17 +30,17 @@ _configuration_decoder = msgspec.msgpack.Decoder(Configuration)
 
 
 class CommandHeader(msgspec.Struct, frozen=True):
-    """Which client has sent the command, and when. `client`, `number` and `lowest` are 0 for a
-    command without registration."""
+    """The sender and time of a command. `client`, `number` and `lowest` are 0 if the write is not
+    deduplicated."""
 
     state_time: int
     """Replicated time in nanoseconds, set by the leader. It never decreases along the log."""
     client: int
     """Identity of the registered client (`command.RegisterClient`)."""
     number: int
-    """The client's number for this write, from 1."""
+    """The write's sequence number, from 1."""
     lowest: int
-    """The client's lowest number without a reply. Stored replies below it may be deleted."""
+    """The client's lowest outstanding sequence number. Cached replies below it may be deleted."""
 
 
 def encode_command(header: CommandHeader, command: bytes) -> bytes:

@@ -1,15 +1,15 @@
-"""Messages between a server and its gateway, the child process that asks other datacenters.
+"""Messages between a server and its gateway, the child process that talks to remote datacenters.
 
-    server                                                gateway
+    server                                        gateway
     Configure(joined=(Joined("dc2", …),))  ->
-    Ask(7, "dc2", token, 5000, body)       ->
-    Forget(7)                              ->      if the client is gone
-                                                   <-     Answer(7, the reply of dc2)
-                                                   <-     Told(…) once a second, also as a sign of life
-                                                   <-     Own(1, Read(…)) to its own server
-    OwnAnswer(1, ReadResult(…))            ->
+    Forward(7, "dc2", token, 5000, body)   ->
+    Forget(7)                              ->     if the client is gone
+                                           <-     Answer(7, the reply of dc2)
+                                           <-     StatusReport(…) once a second, also as a heartbeat
+                                           <-     GatewayRequest(1, Read(…)) to its own server
+    GatewayReply(1, ReadResult(…))         ->
 
-Requests and replies pass through the server without being decoded there.
+The server passes requests and replies through without decoding them.
 """
 
 from typing import TypeAlias
@@ -26,7 +26,7 @@ from coordd.messages.shapes import Row, Wire
 class Joined(Row, frozen=True):
     name: str
     cluster_id: str
-    """Empty for a group that was not reached yet. Its keys prove who it is."""
+    """Empty for a Raft group that was not reached yet. Its keys authenticate it."""
     servers: tuple[ServerElsewhere, ...]
     token: str
 
@@ -52,7 +52,7 @@ class Ask(Wire, frozen=True, tag="a"):
 
 
 class Forget(Wire, frozen=True, tag="x"):
-    """Nobody waits for the answer to this `Ask` any more."""
+    """Cancel the `Forward` with this number."""
 
     number: int
 
@@ -63,14 +63,14 @@ class Answer(Wire, frozen=True, tag="r"):
 
 
 class Failed(Wire, frozen=True, tag="f"):
-    """The request has ended with an error, here or there."""
+    """The request failed, locally or remotely."""
 
     number: int
     error: Error
 
 
 class Line(Row, frozen=True):
-    """The state of the line to one datacenter."""
+    """The state of the WAN link to one datacenter."""
 
     name: str
     up: bool
@@ -79,7 +79,7 @@ class Line(Row, frozen=True):
     """How long ago the datacenter last answered; -1 if it has never done so."""
     fault: str
     servers: tuple[ServerElsewhere, ...]
-    """The present servers there, or none if they are unknown."""
+    """The remote cluster's current servers; empty if unknown."""
     cluster_id: str = ""
 
 

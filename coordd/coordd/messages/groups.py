@@ -1,13 +1,13 @@
-"""Groups: other clusters on the same servers, each with prefixes of its own.
+"""Raft groups: additional clusters on the same servers, each owning some key prefixes.
 
-    AddGroup("metrics", …)             each server runs another one beside itself: the group metrics
-    FollowKeys("metrics/", "main")     asked of the group: it copies the keys (`mirror.py`)
-    MoveKeys("metrics/", "metrics")    asked here: from now on the keys are not read or written here.
-                                       The group copies what is left, and is in charge then
+    AddGroup("metrics", …)             each server starts a member of the group metrics
+    FollowKeys("metrics/", "main")     sent to the group: it mirrors the keys (`mirror.py`)
+    MoveKeys("metrics/", "metrics")    sent to the root cluster, which stops serving the keys.
+                                       The group catches up, and then owns them
 
-The *home* of a prefix is the cluster in which its keys live, and `shard_map.py` decides where a request
-belongs. A cluster refuses a request for keys that live elsewhere with `moved`. Clients then ask for
-the homes (`ListGroups`), and go there. Services, sessions, locks and tokens stay in the first
+The shard map assigns each prefix an *owner*, and `shard_map.py` routes requests by it. A cluster
+rejects requests for keys that it does not own with `moved`. Clients then fetch the shard map
+(`ListGroups`) and retry at the owner. Services, sessions, locks and tokens stay in the root
 cluster.
 """
 
@@ -17,35 +17,35 @@ from coordd.types import Index
 
 
 class AddGroup(CommandOfLevel8, frozen=True, tag="ga"):
-    """Let each server run another one beside itself. Permission: operator:write. The same command
-    again changes nothing."""
+    """Start a Raft group with a member on every server. Permission: operator:write. Idempotent."""
 
     name: str
     known_as: str
     """The name of this cluster."""
     secret: str
-    """The group's servers find each other by it, and the two clusters copy keys from each other
-    with it. The leader draws it: what a client sends counts only for one of an earlier version."""
+    """The secret with which the group's servers join, and the two clusters mirror each other's
+    keys. The leader generates it; only a leader of an earlier version uses the client's value."""
     leader: str = ""
     """The name of the server that should lead the group; "" for any."""
 
 
 class RemoveGroup(CommandOfLevel8, frozen=True, tag="gr"):
-    """End a group and delete its files. Refused while keys live there. Permission: operator:write."""
+    """Stop a group and delete its files. Rejected while it owns keys. Permission:
+    operator:write."""
 
     name: str
     lost: bool = False
-    """Do so even then, because the group is lost for good. Its keys live in the first cluster
-    again, as far as that still has them. This also needs key:write for them."""
+    """Remove a permanently lost group even if it owns keys. They revert to the root cluster, to the
+    extent that it still has them. This also needs key:write for them."""
 
 
 class MoveKeys(CommandOfLevel8, frozen=True, tag="gm"):
-    """Hand all keys with a prefix over to a cluster that copies them: a group or, in a group, the
-    first cluster. That one is in charge as soon as it has copied everything. Permission:
-    operator:write, and key:write for the prefix.
+    """Transfer a prefix to a cluster that mirrors it: a group or, from a group, the root cluster.
+    The target becomes the owner once it has caught up. Permission: operator:write, and key:write
+    for the prefix.
 
-    Nothing is lost if one of them is away in between. It can't be taken back, but the keys can be
-    moved again.
+    Nothing is lost if either side is temporarily down. A move can't be cancelled, but the keys can
+    be moved again.
     """
 
     prefix: str
@@ -53,17 +53,17 @@ class MoveKeys(CommandOfLevel8, frozen=True, tag="gm"):
 
 
 class EndMove(CommandOfLevel8, frozen=True, tag="ge"):
-    """Forget where keys came from that live here now, because nothing is left of them there. The
-    leader proposes this, and the keys can be moved again."""
+    """Finish an incoming move, once the source has deleted its keys. The leader proposes this. The
+    keys can then be moved again."""
 
     prefix: str
 
 
 class BelongTo(CommandOfLevel8, frozen=True, tag="gb"):
-    """Be a group of another cluster. A group's leader proposes this."""
+    """Register this cluster as a Raft group of a root cluster. The group's leader proposes this."""
 
     name: str
-    """The name of the first cluster."""
+    """The name of the root cluster."""
     cluster_id: str
     servers: tuple[ServerElsewhere, ...]
     known_as: str
@@ -72,26 +72,26 @@ class BelongTo(CommandOfLevel8, frozen=True, tag="gb"):
 
 
 class ListGroups(Wire, frozen=True, tag="qgl"):
-    """Return the groups, and where keys live. Result: `Groups`. No permission is needed."""
+    """Return the groups and the shard map. Result: `Groups`. No permission is needed."""
 
 
 class Home(Row, frozen=True):
-    """Of several homes that hold a key the longest prefix counts."""
+    """An entry of the shard map. The longest matching prefix wins."""
 
     prefix: str
     cluster: str
     """The group, or "" for the cluster that answers."""
     stage: int = 0
-    """How far the keys have moved there. 0: the last ones are still copied, and nobody can use
-    them. 1: they live there. 2: and nothing is left of them here."""
+    """Progress of the move. 0: the target is catching up, and the keys are unavailable. 1: the
+    target owns them. 2: the source has also deleted them."""
 
 
 class GroupInfo(Row, frozen=True):
     name: str
     number: int
-    """Its servers listen at ports that are ten times this above those of the first cluster."""
+    """The group's ports are offset from the root cluster's by ten times this number."""
     cluster_id: str
-    """Empty until the group was founded and reached."""
+    """Empty until the group has been bootstrapped and reached."""
     servers: tuple[ServerElsewhere, ...]
     leader: str
     """The server that should lead it, or ""."""

@@ -1,10 +1,10 @@
-"""Converts between the keys of etcd, which are bytes, and those of coordd, which are texts.
+"""Converts between etcd's keys, which are bytes, and coordd's, which are strings.
 
-    b"app/color"   <->  "app/color"         UTF-8 without NUL stays the same text
-    b"a\\xff"       <->  "a\\U0010feff"       any other byte becomes a character from U+10FE00 on
+    b"app/color"   <->  "app/color"         UTF-8 without NUL is unchanged
+    b"a\\xff"       <->  "a\\U0010feff"       any other byte is escaped as a character from U+10FE00 on
 
-In the order of texts those 256 characters come last, but etcd sorts the bytes they stand for
-elsewhere. So ranges of keys must be compared with the functions of this module.
+These 256 escape characters sort last among strings, unlike the bytes that they represent, so key
+ranges must be compared with this module's functions.
 """
 
 import codecs
@@ -23,7 +23,7 @@ _AS_READ = {BYTES + byte: chr(byte if byte < 0x80 else 0xDC00 + byte) for byte i
 _NOT_IN_ORDER = re.compile("[\0\U0010fe00-\U0010ffff]")
 _LAST, _SURROGATES = 0x10FFFF, range(0xD800, 0xE000)
 _MAX_KNOWN = 256
-"""How many ranges are remembered. Each change asks several times for those that somebody watches."""
+"""Size of the range cache. Each change looks up the watched ranges several times."""
 _MAX_CACHED_LENGTH = 4_200
 """Fits two bounds as long as the longest key. Clients may send far longer ones."""
 
@@ -65,13 +65,13 @@ def _kept(found: re.Match[str]) -> str:
 
 
 def spelled(key: bytes) -> str:
-    """Write each byte as a character of its own: a second text for the same bytes, for bounds."""
+    """Escape every byte. This gives an alternative string for the same bytes, for use in bounds."""
     return "".join([chr(BYTES + byte) for byte in key])
 
 
 def bound_of(key: bytes) -> str:
-    """Return the text for the bound of a range. A NUL at the end stays one, because it means the
-    position directly behind a key."""
+    """Return the string for a range bound. A trailing NUL is kept, because it means the position
+    just after a key."""
     return text_of(key).replace(_NUL, "\0")
 
 
@@ -80,8 +80,8 @@ def bytes_of(text: str) -> bytes:
 
 
 def is_own_text(key: str) -> bool:
-    """Return whether etcd's clients see this key under the same text. If not, it would be a second
-    key for the same bytes."""
+    """Return whether the key survives a round trip through bytes. If not, it would alias another
+    key."""
     return key.isascii() or text_of(bytes_of(key)) == key
 
 
@@ -93,15 +93,15 @@ def behind(prefix: bytes) -> bytes:
 
 @_cached_if_short
 def byte_range(key: str, end: str) -> ByteRange:
-    """Return the range between two texts in bytes. An `end` that was computed from the prefix `key`
-    means all keys with this prefix."""
+    """Return the byte range between two strings. An `end` computed from the prefix `key` means all
+    keys with that prefix."""
     first = bytes_of(key)
     return ByteRange(first, behind(first) if end and end == prefix_end(key) else bytes_of(end))
 
 
 def first_text(bound: bytes) -> str | None:
-    """Return the first text that does not sort before these bytes, without characters that stand
-    for bytes. Returns None if all texts sort before."""
+    """Return the smallest string without escapes that does not sort before these bytes, or None if
+    there is none."""
     try:
         return bound.decode()
     except UnicodeDecodeError as error:
@@ -129,8 +129,8 @@ def common_prefix(key: str, end: str) -> str:
 
 @_cached_if_short
 def longest_prefix(key: str, end: str) -> str:
-    """Return the longest text with which all keys of the range begin. Unlike `common_prefix`, it
-    may have characters that stand for bytes."""
+    """Return the longest prefix of all keys in the range. Unlike `common_prefix`, it may contain
+    escapes."""
     first, behind_all = byte_range(key, end)
     common = first[: _common_length(first, behind_all)]
     longer = first[: len(common) + 1]
@@ -145,6 +145,6 @@ def _common_length(first: Sequence[object], end: Sequence[object]) -> int:
 
 
 def ordered_part(text: str) -> str:
-    """Return the beginning of a text whose place is the same among texts and bytes."""
-    found = _NOT_IN_ORDER.search(text)
-    return text[: found.start()] if found else text
+    """Return the longest prefix that sorts the same as a string and as bytes."""
+    match = _NOT_IN_ORDER.search(text)
+    return text[: match.start()] if match else text

@@ -41,7 +41,7 @@ _LAST_CHARACTER = chr(0x10FFFF)
 _SURROGATES = range(0xD800, 0xE000)
 
 LEASE = "6c656173-6500-0000-"
-"""A session whose id begins with this is a lease of etcd's clients, with the number behind it."""
+"""A session id with this prefix is an etcd lease. The lease id follows the prefix."""
 MAX_LEASE_TTL_S = 9_000_000_000
 """As in etcd. Below feature level 11 a lease has the limit of any session, one day."""
 _LEASE_SESSION = re.compile(f"{LEASE}([0-9a-f]{{4}})-([0-9a-f]{{12}})")
@@ -79,9 +79,9 @@ def lease_session(number: str) -> str:
 
 
 def lease_number(session: str) -> int:
-    """Return the number of the lease for which this session stands, or 0 if it is no lease."""
-    found = _LEASE_SESSION.fullmatch(session)
-    return int(found[1] + found[2], 16) if found else 0
+    """Return the lease id of a session, or 0 if it is not a lease."""
+    match = _LEASE_SESSION.fullmatch(session)
+    return int(match[1] + match[2], 16) if match else 0
 
 
 # --- operations ---------------------------------------------------------------------------------------------------------
@@ -187,27 +187,28 @@ def parts(operation: Operation) -> list[ReadRange | Put | DeleteRange | Compare]
     not be taken."""
     if type(operation) is not Choice:
         return [operation]
-    found: list[ReadRange | Put | DeleteRange | Compare] = [*operation.compare]
-    for one in chain(operation.success, operation.failure):
-        if type(one) is Choice:
-            found += parts(one)
+    flattened: list[ReadRange | Put | DeleteRange | Compare] = [*operation.compare]
+    for child in chain(operation.success, operation.failure):
+        if type(child) is Choice:
+            flattened += parts(child)
         else:
-            found.append(one)
-    return found
+            flattened.append(child)
+    return flattened
 
 
 # --- commands -----------------------------------------------------------------------------------------------------------
 
 
 class KvChange(CommandOfLevel5, frozen=True, tag="kc"):
-    """Run an operation that may change something. Result: `KvOutcome`. A client that has lost that
-    reply and asks again gets only `Done`, whose `ok` tells which branch of a `Choice` was taken."""
+    """Run an operation that may write, like etcd's Put, DeleteRange or Txn. Result: `KvOutcome`. A
+    retry after a lost reply gets only `Done`, whose `ok` says which branch of a `Choice` was
+    taken."""
 
     operation: Operation
 
 
 class SetHistory(CommandOfLevel5, frozen=True, tag="kh"):
-    """Switch the history of keys on or off, and set how much it keeps. Permission: operator:write."""
+    """Enable or disable the MVCC key history, and set its retention. Permission: operator:write."""
 
     enabled: bool = True
     keep_ms: _Count = 300_000
@@ -220,10 +221,9 @@ class SetHistory(CommandOfLevel5, frozen=True, tag="kh"):
 
 
 class CompactHistory(CommandOfLevel5, frozen=True, tag="kx"):
-    """Make states before this revision unreadable. Result: `Done`, or Failure `compacted` if they
-    are already, or `future`. Permission: operator:write. The events before it are deleted together
-    with the next changes, but not before they are a minute old. So no client that follows changes
-    loses an event."""
+    """Compact the history before this revision. Result: `Done`, or Failure `compacted` or `future`.
+    Permission: operator:write. Older events are deleted along with later writes, but not until they
+    are a minute old, so watchers lose no events."""
 
     revision: _Count
 
@@ -232,14 +232,14 @@ class CompactHistory(CommandOfLevel5, frozen=True, tag="kx"):
 
 
 class KvRead(Wire, frozen=True, tag="qkr"):
-    """Run an operation that changes nothing. Result: `KvOutcome`. This needs the right to read all
-    of its ranges."""
+    """Run a read-only operation. Result: `KvOutcome`. This needs read permission for all of its
+    ranges."""
 
     operation: Operation
 
 
 BEHIND_ALL = (1 << 62) - 1
-"""Above every revision. Asked for changes after it, the cluster returns its newest revision."""
+"""Greater than every revision. A query for changes after it returns the current revision."""
 
 
 class ListKvEvents(Wire, frozen=True, tag="qke"):
@@ -275,8 +275,8 @@ class Range(Row, frozen=True, tag="r"):
     more: bool = False
     """Whether `limit` has cut something off. With `skip`, only the last page is sure to have it."""
     cut: bool = False
-    """The result, or that of the whole operation, would have been too large. Ask for the other keys
-    at the revision of this result, with `skip`, or from behind the last key on."""
+    """The result was truncated because it, or the whole operation's result, was too large. Fetch
+    the rest at this result's revision, with `skip` or starting after the last key."""
 
 
 class PutDone(Row, frozen=True, tag="p"):
@@ -322,7 +322,7 @@ class KvEvents(Wire, frozen=True, tag="rke"):
     revision: Index
     place: int = 0
     """With `revision`, the position for the next query. Above 0, more events of the last revision
-    may follow. A position below the one that was asked for: the server has not reached that yet."""
+    may follow. A position below the requested one means that the server has not caught up yet."""
     more: bool = False
     """Whether more events can be read at once."""
     compacted: Index = 0
@@ -332,11 +332,11 @@ class KvEvents(Wire, frozen=True, tag="rke"):
     restored: Index = 0
     """Index at which an archive has replaced the state; 0 if that never happened."""
     cluster: str = ""
-    """Id of the cluster, in which these revisions count. Another one may be behind the same
-    addresses after its servers were founded anew. Empty from servers of an earlier version."""
+    """Id of the cluster to which these revisions belong. It changes if the servers are bootstrapped
+    again at the same addresses. Empty from older servers."""
 
     def is_of_another(self, known: str) -> bool:
-        """Return whether another cluster has answered than the one with this id, "" if unknown."""
+        """Return whether the reply is from a cluster other than `known`, which is "" if unknown."""
         return bool(known and self.cluster) and known != self.cluster
 
 

@@ -62,12 +62,12 @@ class WantedLock(RecordShape, frozen=True):
     shared: bool = False
     """Hold the lock together with others that share it."""
     places: int = 0
-    """For a counting lock: how many sessions may hold it at once. All who hold it or wait for it
-    must give the same number."""
+    """The semaphore limit: how many sessions may hold the lock at once. All holders and waiters
+    must agree on it."""
 
 
 class LockUser(RecordShape, frozen=True):
-    """Who holds a lock or waits for it. Texts have up to 128 characters, and `purpose` 512."""
+    """Describes a holder or waiter. Strings have up to 128 characters, and `purpose` up to 512."""
 
     host: str = ""
     user: str = ""
@@ -105,9 +105,8 @@ class AcquireLocks(CommandOfLevel5, frozen=True, tag="lm"):
     """0: don't wait."""
     user: LockUser = LockUser()
     refuse_circle: bool = False
-    """Refuse to wait if that would close a circle: one of the sessions in the way waits, directly
-    or through others, for this one. With counting locks this may refuse a wait that would have
-    ended, since any holder may make room."""
+    """Deadlock detection: refuse to wait if a blocking session waits, directly or transitively, for
+    this one. Semaphores can give false positives, since any holder may free a slot."""
 
 
 class ReleaseLocks(CommandOfLevel5, frozen=True, tag="ln"):
@@ -150,7 +149,7 @@ class LockGrant(msgspec.Struct, frozen=True, array_like=True, tag="lg", omit_def
     token: Index = 0
     """Fencing token: the log index of the grant. 0 while the session does not hold the lock."""
     position: int = 0
-    """Place in the queue, from 1. 0 if the session holds the lock or does not wait."""
+    """Queue position, from 1. 0 if the session holds the lock or is not waiting."""
     holder: str = ""
 
 
@@ -179,7 +178,7 @@ class GetLockGraph(Wire, frozen=True, tag="qlg"):
     """Return which sessions wait for which. Result: LockGraph."""
 
     prefix: str = ""
-    """Look only at locks whose names begin with this. Circles are only found among these."""
+    """Only locks with this name prefix. Deadlocks are detected only among these."""
 
 
 LockEnd: TypeAlias = Literal["released", "session ended", "forced"]
@@ -209,12 +208,13 @@ class SessionLock(Row, frozen=True):
     shared: bool = False
     places: int = 0
     position: int = 0
-    """Place in the queue, from 1, at the time of the last change of this result; 0 if the lock is
-    held. The place moves on without such a change."""
+    """Queue position, from 1, as of the last change of this result; 0 if the lock is held.
+    Advancing in the queue does not count as a change."""
 
 
 class LostLock(Row, frozen=True):
-    """A lock that an operator has taken from a session, until that confirms it with `ReleaseLocks`."""
+    """A lock that an operator force-released. It is listed until the session confirms with
+    `ReleaseLocks`."""
 
     session: str
     name: str
@@ -242,6 +242,6 @@ class LockGraph(Wire, frozen=True, tag="rlg"):
     waits: tuple[LockWait, ...]
     """By lock, and then by place in the queue."""
     circles: tuple[tuple[str, ...], ...] = ()
-    """Groups of sessions that wait for each other, until one gives up or loses a lock."""
+    """Deadlocks: sets of sessions that wait for each other until one gives up or loses a lock."""
     partial: bool = False
     """There are more waits or holders than one answer covers. Ask for a prefix."""

@@ -1,4 +1,4 @@
-"""Figures that a server keeps about its last minutes."""
+"""The metrics that a server keeps for the last few minutes."""
 
 from coordd.messages.shapes import Row
 from coordd.types import Index, Term

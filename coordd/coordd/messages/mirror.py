@@ -1,13 +1,13 @@
-"""Copies of prefixes: keys that another datacenter writes, and that can be read here.
+"""Mirrors: read-only replicas of a prefix that a remote datacenter owns.
 
-    FollowKeys("app/", "dc2")     the keys below app/ are a copy of those of dc2 from now on
-    PromoteKeys("app/")           this side is in charge of them: they are written here
+    FollowKeys("app/", "dc2")     mirror the keys under app/ from dc2
+    PromoteKeys("app/")           take ownership: the keys are now written here
 
-The leader of the cluster that has the copy asks the other side with `ReadCopy`, and puts the answer
-into its own log (`CopyKeys`). `state/datacenters/mirror_rules.py` says how the two sides agree.
+The mirror's leader polls the source with `ReadCopy`, and appends the reply to its own log
+(`CopyKeys`). `state/datacenters/mirror_rules.py` describes how the two sides agree.
 
-The side in charge has an *epoch*. Each promotion raises it, and the side with the lower epoch
-yields (`YieldKeys`). Equal epochs are decided by the id of the cluster.
+The owner has an *epoch*. Each promotion increments it, and the side with the lower epoch yields
+(`YieldKeys`). The cluster id breaks ties.
 """
 
 from typing import Annotated
@@ -24,11 +24,11 @@ _Epoch = Annotated[int, msgspec.Meta(ge=0, le=MAX_EPOCHS)]
 
 
 class CopiedTo(RecordShape, frozen=True):
-    """How far a copy has got. The keys before `upto` are as they were at `revision`, or all of them
-    if `scanned`."""
+    """A mirror's progress. The keys before `upto`, or all keys if `scanned`, are as of
+    `revision`."""
 
     lineage: str = ""
-    """The life of the other side's revisions. A restored backup begins a new one."""
+    """Identifies the source's revision history. Restoring a backup starts a new one."""
     revision: _Count = 0
     place: _Count = 0
     """As in `ListKvEvents`: 0 if all changes of that revision are copied."""
@@ -46,10 +46,10 @@ class CopiedKey(RecordShape, frozen=True):
 
 
 class CopyPart(RecordShape, frozen=True, tag="rcp"):
-    """The next part of a copy, in answer to `ReadCopy`."""
+    """The next batch for a mirror, in reply to `ReadCopy`."""
 
     after: CopiedTo
-    """The position that was asked for. The part fits no other one."""
+    """The requested position. The batch applies only there."""
     to: CopiedTo
     epoch: _Epoch
     holder: str
@@ -59,7 +59,7 @@ class CopyPart(RecordShape, frozen=True, tag="rcp"):
     before `to.upto`."""
     page: bool = False
     anew: bool = False
-    """The changes after the position are not known any more: everything is compared anew."""
+    """The changes after the position were compacted, so a full resync starts."""
     forked: bool = False
     """The position is not in this history: a backup was restored there, for example."""
     more: bool = False
@@ -67,66 +67,66 @@ class CopyPart(RecordShape, frozen=True, tag="rcp"):
 
 
 class ReadCopy(Wire, frozen=True, tag="qcp"):
-    """Return what follows in a copy of all keys with a prefix. Result: `CopyPart`. Permission:
-    key:read for all of it. Errors: `conflict` if this side is not in charge, `no-history`."""
+    """Return the next batch for a mirror of this prefix. Result: `MirrorBatch`. Permission:
+    key:read for the whole prefix. Errors: `conflict` if this side is not the owner,
+    `no-history`."""
 
     prefix: str
     after: CopiedTo
 
 
 class YieldKeys(CommandOfLevel7, frozen=True, tag="cy"):
-    """Tell that another datacenter is in charge of a prefix now, and begin to follow it.
-    Permission: key:write for the prefix. `Done.ok` is false if this side knows a higher epoch. It
-    can be sent again at any time."""
+    """Announce that another datacenter now owns a prefix, and start mirroring it. Permission:
+    key:write for the prefix. `Done.ok` is false if this side knows a higher epoch. Idempotent."""
 
     prefix: str
     to: str
     epoch: _Epoch
     holder: str
     lineage: str
-    """The life of that side's revisions, as in `CopiedTo`."""
+    """Identifies the new owner's revision history, as in `MirrorPosition`."""
     seen: CopiedTo = CopiedTo()
-    """What the other side had copied from here when it took charge."""
+    """The new owner's mirror position when it was promoted."""
 
 
 # --- what people ask --------------------------------------------------------------------------------------------------
 
 
 class FollowKeys(CommandOfLevel7, frozen=True, tag="cf"):
-    """Copy all keys with a prefix from another datacenter. They can't be written here any more.
-    Permission: operator:write, and key:write for the prefix. If the prefix is followed already, a
-    copying that has stopped goes on."""
+    """Mirror a prefix from a remote datacenter, making it read-only here. Permission:
+    operator:write, and key:write for the prefix. On an existing mirror, this resumes replication if
+    it has stopped."""
 
     prefix: str
     source: str
     deletions: bool = False
-    """Agree that keys go which the other side does not have, however many there are."""
+    """Allow deleting any number of keys that the source does not have."""
 
 
 class PromoteKeys(CommandOfLevel7, frozen=True, tag="cp"):
-    """Put this side in charge of a prefix that it has followed. Permission: as for `FollowKeys`."""
+    """Take ownership of a mirrored prefix. Permission: as for `FollowKeys`."""
 
     prefix: str
     incomplete: bool = False
-    """Do so even if not everything was copied."""
+    """Promote even if the mirror is incomplete."""
 
 
 class UnfollowKeys(CommandOfLevel7, frozen=True, tag="cu"):
-    """Forget that a prefix has to do with another datacenter. Its keys stay, and can be written
-    here. Permission: as for `FollowKeys`. Repeat it if `Done.ok` is false."""
+    """Stop mirroring a prefix. Its keys stay and become writable. Permission: as for `FollowKeys`.
+    Repeat while `Done.ok` is false."""
 
     prefix: str
 
 
 class ForgetAside(CommandOfLevel7, frozen=True, tag="ca"):
-    """Delete what was kept aside below a prefix, in portions. `Done.ok` is false if there is more.
+    """Delete a batch of the conflicts under a prefix. `Done.ok` is false if more remain.
     Permission: as for `FollowKeys`."""
 
     prefix: str
 
 
 class ListCopies(Wire, frozen=True, tag="qcl"):
-    """Return the prefixes that have to do with other datacenters. Result: `Copies`."""
+    """List the mirrored prefixes. Result: `Mirrors`."""
 
     prefix: str | None = None
     """Return only this one."""
@@ -140,25 +140,25 @@ class CopyInfo(Row, frozen=True):
     epoch: int
     position: CopiedTo
     whole: bool
-    """Whether the copy is a state that the other side had."""
+    """Whether the mirror is a consistent snapshot of the source."""
     stopped: str = ""
-    """Why the copying waits for a person; "" if it does not."""
+    """Why replication is waiting for an operator, or ""."""
     trouble: str = ""
     """Why the last attempt has failed; "" if it has not."""
     heard_at: int = 0
     """When the other side has last answered, in Unix nanoseconds; 0 for never."""
     current_at: int = 0
-    """When the copy was last the same as the original."""
+    """When the mirror was last in sync with the source."""
     aside: int = 0
-    """How many keys are kept aside. No more than 10,000 are counted."""
+    """The number of conflicts, counted up to 10,000."""
     tells: YieldKeys | None = None
-    """What the other side is told, if this side is in charge."""
+    """The announcement for the other side, if this side is the owner."""
     returns: bool = True
     """Whether the other side may copy the keys from here, so that it can follow a promotion."""
 
     @property
     def state(self) -> str:
-        """Return words for people about how far the copying is."""
+        """The replication status, for display."""
         if self.stopped:
             return f"stopped: {self.stopped}"
         return self.trouble or ("in charge" if self.in_charge else "follows" if self.whole else "copying")
@@ -169,11 +169,12 @@ class Copies(Wire, frozen=True, tag="rcl"):
 
 
 class ListAside(Wire, frozen=True, tag="qca"):
-    """Return keys that only this side had written, and that were replaced. Result: `Aside`."""
+    """List conflicts: keys that only this side had written, and that mirroring overwrote. Result:
+    `Conflicts`."""
 
     prefix: str
     after: str = ""
-    """Return keys behind this one."""
+    """Return keys after this one."""
 
 
 class AsideKey(Row, frozen=True):
@@ -194,8 +195,8 @@ class Aside(Wire, frozen=True, tag="rca"):
 
 
 class CopyKeys(CommandOfLevel7, frozen=True, tag="cc"):
-    """Apply a part of a copy, together with its position. The leader proposes this. `Done.ok` is
-    false if the part does not follow what was copied so far."""
+    """Apply a mirror batch and its position atomically. The leader proposes this. `Done.ok` is
+    false if the batch does not follow the current position."""
 
     prefix: str
     source: str

@@ -1,8 +1,8 @@
-"""Messages between servers: those of Raft, and a few others.
+"""Messages between servers: Raft's, and a few others.
 
-Every Raft message names its term, sender and receiver. `session` numbers one stretch of replication
-from a leader to a follower (rule 43). The leader draws a new number whenever it begins to track a
-follower, the follower repeats it in its answers, and the leader drops answers with an older one.
+Every Raft message names its term, sender and receiver. `session` identifies one replication stream
+from a leader to a follower (rule 43). The leader picks a new number whenever it starts tracking a
+follower, the follower echoes it, and the leader drops responses with an older one.
 """
 
 from typing import TypeAlias
@@ -30,8 +30,7 @@ class RequestVote(Message, frozen=True, tag="rv"):
     last_term: Term
     pre: bool = False
     transfer: bool = False
-    """Set if the leader has told this candidate to campaign. The voter then considers the request
-    although it knows a leader (rule 88)."""
+    """Set for a leadership transfer, which overrides leader stickiness (rule 88)."""
 
 
 class Absent(msgspec.Struct, frozen=True, array_like=True):
@@ -50,8 +49,8 @@ class VoteResponse(Message, frozen=True, tag="vr"):
     granted: bool
     pre: bool = False
     absent: tuple[Absent, ...] = ()
-    """Given with a vote: what the previous leader has told the voter about silent followers. The
-    candidate may have been restarted since."""
+    """Sent with a vote: the previous leader's report on silent followers. The candidate may have
+    restarted since."""
 
 
 class AppendEntries(Message, frozen=True, tag="ae"):
@@ -82,8 +81,8 @@ class AppendResponse(Message, frozen=True, tag="ar"):
     rejected: Index | None = None
     hint_term: Term = 0
     refilling: bool = False
-    """The follower's disk has lost entries that it had acknowledged. Its answers don't count for
-    commits until it has these entries again (rule 111)."""
+    """The follower lost acknowledged entries and is resyncing. Its responses don't count toward
+    commits until it has them again (rule 111)."""
 
 
 class Heartbeat(Message, frozen=True, tag="hb"):
@@ -95,8 +94,8 @@ class Heartbeat(Message, frozen=True, tag="hb"):
     """Number of this round, which rises within a term. Answers confirm reads and the lease (rule
     55)."""
     leader_commit: Index = 0
-    """The leader's own commit index, or 0 if it can't vouch for that. The follower judges by it how
-    old its state is, but never commits by it (rule 63)."""
+    """The leader's own commit index, or 0 if it can't vouch for it. The follower uses it to
+    estimate staleness, never to commit (rule 63)."""
     unsure: float = 0.0
     """For how many seconds before this message the leader can't prove that it is the only one; 0
     while it has its lease."""
@@ -110,9 +109,9 @@ class Heartbeat(Message, frozen=True, tag="hb"):
     heard_in: int = 0
     """The `boot` of the follower when it gave the answer that `heard` names."""
     owed: End = (0, 0)
-    """The end of the log that earlier runs of the follower had acknowledged to this leader. A
-    follower whose disk was restored from an older copy does not know by itself that it has lost
-    entries (rule 111)."""
+    """The last log position that earlier boots of the follower acknowledged to this leader. A
+    follower restored from an older disk image can't otherwise know that it lost entries (rule
+    111)."""
     absent: tuple[Absent, ...] = ()
     """Silent followers, for the next leader: they may come back when it leads."""
     clock_ahead: float | None = None
@@ -134,7 +133,7 @@ class HeartbeatResponse(Message, frozen=True, tag="hr"):
     stateless: bool = False
     """The follower has lost its state. It counts for commits, but can't lead without one."""
     wall: float = 0.0
-    """The follower's time of day in Unix seconds; 0 if it does not tell."""
+    """The follower's wall clock in Unix seconds; 0 if not reported."""
 
 
 class InstallSnapshot(Message, frozen=True, tag="is"):
@@ -178,9 +177,9 @@ RaftMessage: TypeAlias = (
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True, tag="he"):
-    """The first message on every connection between servers, repeated until it is answered. Servers
-    that are no members may send nothing else. The founding of a cluster waits for one from each
-    listed server, and adding a server waits for one from the new server."""
+    """The first message on every connection between servers, repeated until it is answered.
+    Non-members may send nothing else. Bootstrap waits for one from each listed server, and adding a
+    server waits for one from the new server."""
 
     name: str
     sender: ServerId
@@ -194,11 +193,11 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag="he"):
     level: int = FIRST
     """The highest feature level that the sender supports (rule 95)."""
     raft_address: str = ""
-    """Where other servers reach the sender; "" if it does not tell."""
+    """The sender's Raft address; "" if not reported."""
     zone: str = ""
     """The sender's zone from its configuration file. Servers in one zone may fail together."""
     client_address: str = ""
-    """Where clients reach the sender; "" if it does not tell. With 0.0.0.0 only the port counts."""
+    """The sender's client address; "" if not reported. With 0.0.0.0 only the port counts."""
     reached_at: str = ""
     """The numeric address at which the sender has reached the receiver for a second, or ""."""
 
@@ -226,12 +225,13 @@ class SnapshotCredit(msgspec.Struct, frozen=True, array_like=True, tag="sk"):
     offset: int
     window: int
     verifying: bool = False
-    """Everything is stored, and the receiver is verifying it. Its last credit does not have this
-    any more, which tells that it has finished."""
+    """The snapshot is stored and being verified. A final credit without this flag signals
+    completion."""
 
 
 class Beats(msgspec.Struct, frozen=True, array_like=True, tag="be"):
-    """Follower to leader: the agents of these nodes live. It may be lost: the next one follows."""
+    """Follower to leader: the nodes whose agents sent heartbeats. Losing one is harmless, since
+    another follows."""
 
     sender: ServerId
     receiver: ServerId

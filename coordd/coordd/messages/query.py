@@ -43,15 +43,15 @@ class KvList(Wire, frozen=True, tag="ql"):
     only_index: bool = False
     """Only the index of the reply is wanted. The result means nothing."""
     containing: str = ""
-    """With `keys_only`: return only keys that have this text behind the prefix, in upper or lower
-    case. `separator` then cuts behind the text. A page may be empty and have a `next`. A server of
-    an earlier version ignores this."""
+    """With `keys_only`: only keys that contain this string after the prefix, ignoring case.
+    `separator` then applies after the match. An empty page may have a `next`. Older servers ignore
+    this."""
     part: tuple[str, str] | None = None
     """With `after`: return only the keys from the first text on and before the second one, where ""
     sets no end. Clients set this when the keys live in several clusters (`groups.py`)."""
     lasting: bool = False
-    """Leave out keys that end with a session or lease, because a copy of them would never end. A
-    server of an earlier version ignores this."""
+    """Omit ephemeral keys, because a copy would outlive their session or lease. Older servers
+    ignore this."""
 
 
 class ListNodes(Wire, frozen=True, tag="qn"):
@@ -98,13 +98,13 @@ class ServiceHealth(Wire, frozen=True, tag="qh"):
     own. A subscription reports when the instances change, but not when their health does. A server
     of feature level 1 returns none."""
     prepared: str = ""
-    """Id or name of the prepared query for this service that chooses the instances. The query may
-    lend the rights of a token."""
+    """Id or name of the prepared query that selects the instances. The query may supply its own
+    token."""
     after: str | None = None
     only_index: bool = False
     """This and `after`: see `KvList`."""
     times: bool = False
-    """Say of each check since when it has its status. An older server ignores this."""
+    """Include the time of each check's last status change. Older servers ignore this."""
 
 
 class ListChecks(Wire, frozen=True, tag="qc"):
@@ -157,7 +157,7 @@ class ListTokens(Wire, frozen=True, tag="qt"):
 
 
 class ResolveToken(Wire, frozen=True, tag="qr"):
-    """Return the accessor and the rules of the token that asks. Result: TokenRules."""
+    """Return the accessor and rules of the caller's token. Result: TokenRules."""
 
     with_names: bool = False
     """Include the names of the policies."""

@@ -57,8 +57,8 @@ class CheckInfo(Row, frozen=True):
     """JSON text of the object that Consul's API shows as `Definition`, or ""."""
     later: dict[str, FieldValue] = {}
     since: int = 0
-    """Since when the check has its status, in nanoseconds of the Unix epoch, if the query's `times`
-    was set. 0 if that was before the cluster had feature level 7."""
+    """Unix nanoseconds of the last status change, if the query set `times`. 0 if it predates
+    feature level 7."""
 
 
 def status_of(checks: Iterable[CheckInfo]) -> str:
@@ -77,15 +77,16 @@ class Trouble(Row, frozen=True, order=True):
     """Number of the service's instances that are passing or have a warning."""
     instances: int = 0
     since: int = 0
-    """Since when it has this status, in nanoseconds of the Unix epoch; 0 if that is not known."""
+    """Unix nanoseconds of the last status change; 0 if unknown."""
 
 
 def trouble_of(name: str, statuses: Sequence[str], reason: str, since: Sequence[int] = ()) -> Trouble:
-    """Return the status of a service, given the status of each instance, and since when it has it.
-    While some instances serve, critical ones only make the status a warning. If no instance is
-    critical or has a warning, but some are in maintenance, the status is maintenance. A service is
-    down since its last instance went down, and has a warning since the first of those instances
-    that are not well now."""
+    """Aggregate a service's status, and the time it began, from its instances.
+
+    While some instances serve, critical ones only make it a warning. It is maintenance if some are
+    in maintenance and none is critical or warning. An outage dates from the last instance's
+    failure, and a warning from the earliest instance that is still unhealthy.
+    """
     serving = sum(status in ("passing", "warning") for status in statuses)
     if "critical" in statuses:
         status = "warning" if serving else "critical"
@@ -176,7 +177,7 @@ class LockInfo(Row, frozen=True):
     delayed_until: int
     """Nobody gets the lock before this time, in replicated nanoseconds; 0 for no delay."""
     places: int = 0
-    """Number of places of a counting lock."""
+    """The semaphore limit."""
     holders: tuple[LockHolder, ...] = ()
     """All holders by token; () below feature level 5."""
     past: tuple[PastHolder, ...] = ()

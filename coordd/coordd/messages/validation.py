@@ -73,7 +73,7 @@ def address_fault(what: str, address: str) -> str | None:
 
 def host_fault(*addresses: str) -> str | None:
     """Check addresses, which must be IP addresses or host names. Empty ones are accepted."""
-    wrong = next((one for one in addresses if one and not is_host(one)), None)
+    wrong = next((address for address in addresses if address and not is_host(address)), None)
     return None if wrong is None else f"{wrong!a} is neither an IP address nor a host's name"
 
 
@@ -103,14 +103,14 @@ def map_fault(entries: Mapping[str, str]) -> str | None:
     if len(entries) > MAX_META:
         return f"at most {MAX_META} entries are allowed in a map"
     for name, value in entries.items():
-        fault = text_fault("name of a map's entry", name, 128) or text_fault("value of a map's entry", value, 512)
-        if fault is not None:
-            return fault
+        problem = text_fault("name of a map's entry", name, 128) or text_fault("value of a map's entry", value, 512)
+        if problem is not None:
+            return problem
     return None
 
 
 def service_fault(service: ServiceDefinition, level: int = _PRESENT) -> str | None:
-    return next((fault for fault in _service_faults(service, _bounds(level)) if fault is not None), None)
+    return next((problem for problem in _service_faults(service, _bounds(level)) if problem is not None), None)
 
 
 def _service_faults(service: ServiceDefinition, bounds: _Bounds) -> Iterator[str | None]:
@@ -155,7 +155,7 @@ def details_fault(details: ServiceDetails | LaterFields | CheckDetails) -> str |
 
 
 def check_fault(check: CheckDefinition, level: int = _PRESENT) -> str | None:
-    return next((fault for fault in _check_faults(check, _bounds(level)) if fault is not None), None)
+    return next((problem for problem in _check_faults(check, _bounds(level)) if problem is not None), None)
 
 
 def _check_faults(check: CheckDefinition, bounds: _Bounds) -> Iterator[str | None]:

@@ -64,7 +64,7 @@ def has_too_many_values(data: bytes, most: int = MAX_VALUES) -> bool:
     end = len(data)
     if end <= most:
         return False
-    at, left, found = 0, 1, 1
+    at, left, count = 0, 1, 1
     while left and at < end:
         left -= 1
         first = data[at]
@@ -83,7 +83,7 @@ def has_too_many_values(data: bytes, most: int = MAX_VALUES) -> bool:
             held = each * int.from_bytes(data[at + 1 : at + 1 + width])
             at += 1 + width
         left += held
-        found += held
-        if found > most:
+        count += held
+        if count > most:
             return True
     return False

@@ -49,7 +49,9 @@ def without_dispensable(command: T, level: int) -> T:
     This includes commands inside it."""
     if not _has_later(type(command)):
         return command
-    unknown = {one.name: one.default for one in _later(type(command)) if one.dispensable and one.level > level}
+    unknown = {
+        field.name: field.default for field in _later(type(command)) if field.dispensable and field.level > level
+    }
     held = {name: _each_without(getattr(command, name), level) for name in command.__struct_fields__}
     return msgspec.structs.replace(command, **(held | unknown))
 
@@ -65,7 +67,7 @@ def fields_level(value: Any) -> int:
     if isinstance(value, msgspec.Struct):
         if not _has_later(type(value)):
             return 0
-        used = [one.level for one in _later(type(value)) if getattr(value, one.name) != one.default]
+        used = [field.level for field in _later(type(value)) if getattr(value, field.name) != field.default]
         inner = [fields_level(getattr(value, name)) for name in value.__struct_fields__]
         return max([0, *used, *inner])
     if isinstance(value, tuple | dict):
@@ -95,15 +97,17 @@ def _shortened(value: Any) -> Any:
 def _later(kind: type[msgspec.Struct]) -> tuple[_Later, ...]:
     """Return the later fields of a struct, which are always its last ones."""
     hints = get_type_hints(kind, include_extras=True)
-    found: list[_Later] = []
+    versioned: list[_Later] = []
     for field in msgspec.structs.fields(kind):
         mark = next(_marks(hints[field.name]), None)
-        invariant(mark is not None or not found, "a field that came later stands behind the others", field=field.name)
+        invariant(
+            mark is not None or not versioned, "a field that came later stands behind the others", field=field.name
+        )
         if mark is not None:
             made = field.default_factory is not msgspec.NODEFAULT
             default = field.default_factory() if made else field.default
-            found.append(_Later(field.name, mark["since"], mark["dispensable"], default))
-    return tuple(found)
+            versioned.append(_Later(field.name, mark["since"], mark["dispensable"], default))
+    return tuple(versioned)
 
 
 def _marks(hint: Any) -> Iterator[dict[str, Any]]:
