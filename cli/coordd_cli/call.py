@@ -35,7 +35,9 @@ P = ParamSpec("P")
 AGENT: TypeAlias = Annotated[Path | None, typer.Option("--agent", help="Socket of the local agent.")]
 SERVERS: TypeAlias = Annotated[
     list[str] | None,
-    typer.Option("--server", metavar="ADDRESS@KEY", help="Ask this server, not the agent. May be repeated."),
+    typer.Option(
+        "--server", metavar="ADDRESS@KEY", help="Connect to this server instead of the agent. May be repeated."
+    ),
 ]
 TOKEN_FILE: TypeAlias = Annotated[Path | None, typer.Option("--token-file", help="File with the ACL token's secret.")]
 OUTPUT: TypeAlias = Annotated[
@@ -44,16 +46,16 @@ OUTPUT: TypeAlias = Annotated[
         "--output",
         "-o",
         metavar="table|json",
-        help="How to print results; a table if left out.",
+        help="Output format; table by default.",
         callback=lambda value: value and value.removeprefix("="),  # -o=json, as kubectl takes it
     ),
 ]
 TIMEOUT: TypeAlias = Annotated[
-    float | None, typer.Option("--timeout", help="Seconds to wait for an answer; 10 if left out.")
+    float | None, typer.Option("--timeout", help="Request timeout in seconds; 10 by default.")
 ]
 DATACENTER: TypeAlias = Annotated[
     str | None,
-    typer.Option("--datacenter", metavar="NAME", help="Ask this joined datacenter, with a token of there."),
+    typer.Option("--datacenter", metavar="NAME", help="Query this joined datacenter, using one of its tokens."),
 ]
 CONSISTENCY: TypeAlias = Annotated[
     str | None,

@@ -83,7 +83,7 @@ def require_writable(path: Path) -> None:
         raise ConfigError(f"{path} can't be written: {error.strerror}") from error
     directory = path.resolve().parent
     if not os.access(directory, os.W_OK) and not os.access(path, os.W_OK):
-        raise ConfigError(f"{path} can't be written: {directory} is no folder of yours")
+        raise ConfigError(f"{path} can't be written: {directory} is not a directory that you can write to")
 
 
 def replace_file(path: Path, content: bytes) -> None:

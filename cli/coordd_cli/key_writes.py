@@ -26,7 +26,7 @@ def write_keys(link: Link, writes: Collection[KvPut]) -> None:
         if isinstance(outcome, RequestError):
             refused.append((write.key, outcome))
         elif not _has_changed(outcome):
-            refused.append((write.key, ConflictError("changed by somebody else meanwhile, and left so")))
+            refused.append((write.key, ConflictError("modified concurrently, so left unchanged")))
     if not refused:
         return
     reasons: dict[str, list[str]] = {}

@@ -50,7 +50,7 @@ class _Saved(NamedTuple):
 def save_as(link: Link, file: Path, *, stale: bool = False) -> Meta:
     """Save the cluster's state as this file. Raises: CoorddError."""
     if is_directory(file):
-        raise UsageError(f"{file} is a folder: give --keep N to save in it")
+        raise UsageError(f"{file} is a directory: use --keep N to save into it")
 
     def name(meta: Meta) -> Path:
         """Return the file to write. A pipe or device holds no earlier backup, so it takes a partial one."""
@@ -65,7 +65,7 @@ def require_directory(directory: Path) -> None:
     """Raise CoorddError if the directory is missing: it may be on a disk that is not mounted."""
     if not exists(directory):
         raise CoorddError(
-            f"{directory} can't be written: there is no such folder; make it first: install -d -m 700 {directory}"
+            f"{directory} can't be written: no such directory; create it first: install -d -m 700 {directory}"
         )
 
 
@@ -97,7 +97,7 @@ def kept_in(directory: Path) -> list[Path]:
 def opened(file: Path) -> Iterator[Backup]:
     """Open a backup. Raises: CoorddError if it is not complete."""
     if is_directory(file):
-        raise UsageError(f"{file} is a folder: name a file in it, or with --at a moment")
+        raise UsageError(f"{file} is a directory: name a file in it, or a point in time with --at")
     with _told(f"{file} can't be read"), file.open("rb") as source, ExitStack() as stack:
         first = _archive(stack, file, source)
         groups = [one.name for one in first.meta.groups if one.size]

@@ -107,7 +107,7 @@ def save(link: Link, out: IO[bytes], directory: Path, *, stale: bool = False) ->
             writer = ArchiveWriter(stack.enter_context(TemporaryFile(dir=directory)))
             info = link.client.follow(archives.save(writer, stale=stale, whole=True))
             if before is None and info.feature_level >= AddGroup.introduced:
-                raise TimedOutError("the servers don't tell which groups there are: try again")
+                raise TimedOutError("the servers did not report their groups: try again")
             known = before or Places()
             files, faults = list[IO[bytes]](), dict[str, CoorddError]()
             for group in known.with_keys:

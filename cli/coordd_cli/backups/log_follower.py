@@ -70,7 +70,7 @@ class LogFollower:
             log.append(piece.entries, piece.lag)
         newest = next(self._own_backups(), None)
         if newest is None:
-            return self._skip("somebody has removed the backups")
+            return self._skip("the backups were removed")
         self._go_on_beside(newest)
         return bool(piece.entries)
 
@@ -112,7 +112,7 @@ class LogFollower:
                 f"the servers cut their log before a backup is ready ({reason}): raise their trailing_entries;"
                 f" the next try is {_BETWEEN_SECONDS / 60:.0f} minutes after the last"
             )
-        self._render.note(f"a gap behind entry {self._log.index}, so a new backup begins: {reason}")
+        self._render.note(f"a gap after entry {self._log.index}, so a new backup begins: {reason}")
         self._log.close()
         self._log = self._begun()
         return True

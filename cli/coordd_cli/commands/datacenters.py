@@ -237,7 +237,7 @@ def _read(file: Path) -> Invitation:
     try:
         found = msgspec.json.decode(content, type=Invitation)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-        raise ConfigError(f"{file} is no invitation of `coordctl datacenter invite`: {error}") from error
+        raise ConfigError(f"{file} is not an invitation from `coordctl datacenter invite`: {error}") from error
     if not all("@" in one for one in found.servers):
         raise ConfigError(f"{file}: each server must be given as ADDRESS@KEY")
     if found.expires <= time.time():

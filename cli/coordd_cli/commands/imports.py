@@ -70,9 +70,9 @@ def consul(
     running cluster. Entries with the same name or id are overwritten.
     """
     if not places and not source:
-        raise UsageError("name the folder that Consul's agent reads, such as /etc/consul.d, or --from")
+        raise UsageError("name the directory that Consul's agent reads, such as /etc/consul.d, or --from")
     if address and not is_ip(address):
-        raise UsageError(f"--address {address}: this is no IP address")
+        raise UsageError(f"--address {address}: not a valid IP address")
     old = _read_state(call, source, source_token) if source else None
     report: dict[str, list[dict[str, Any]]] = {}
     if places:

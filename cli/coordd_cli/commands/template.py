@@ -94,7 +94,7 @@ class _Target:
             raise UsageError(f"{words!r} is not IN:OUT, a template and the file that it makes")
         if ":" in source and not exists(Path(source)):
             source, made, command = words.split(":", 2)
-            raise UsageError(f"the command stands at the end here: coordctl template {source}:{made} -- {command}")
+            raise UsageError(f"put the command at the end: coordctl template {source}:{made} -- {command}")
         self._read = (
             partial(ConsulTemplate, Path(source), about_agent) if about_agent else partial(Template, Path(source))
         )

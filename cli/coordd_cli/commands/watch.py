@@ -148,7 +148,7 @@ class _Watch:
         seen, client = self._load(), self._call.lasting_link.client
         if not isinstance(client, Client):
             raise UsageError(
-                "changes are not told over HTTP: name the agent's socket with --agent, or servers with --server"
+                "--changes is not available over HTTP: name the agent's socket with --agent, or servers with --server"
             )
         pause = growing_pause()
         for one in resume(client, name.removesuffix("*"), seen, since):
@@ -190,7 +190,7 @@ class _Watch:
             self._kept = msgspec.json.decode(self._state.read_bytes(), type=Seen)
             return self._kept
         except (OSError, msgspec.MsgspecError) as error:
-            raise ConfigError(f"{self._state} is no state of a watch ({error}); delete it to begin anew") from error
+            raise ConfigError(f"{self._state} is not a valid state file ({error}); delete it to start over") from error
 
     def _keep(self, seen: "Seen") -> bool:
         """Write the file of `--state`, if there is one. Returns False if it can't be written."""

@@ -96,11 +96,11 @@ class _Cluster:
             return []
         found = _SERVICE.fullmatch(name)
         if found is None:
-            raise ValueError(f"{name!r} is no service: write [TAG.]NAME[|STATE,...]")
+            raise ValueError(f"{name!r} is not a valid service: expected [TAG.]NAME[|STATE,...]")
         wanted = [one.strip() for one in ",".join((*states, found["states"] or "")).split(",") if one.strip()]
         for state in wanted:
             if state not in _STATES:
-                raise ValueError(f"{state!r} is no state of a service: there are {', '.join(_STATES)}")
+                raise ValueError(f"{state!r} is not a service status: expected one of {', '.join(_STATES)}")
         answer = self._ask_in(found["datacenter"], q.ServiceHealth(found["name"]))
         entries = answer.entries if answer else ()
         if not entries and found["name"].lower() == SERVERS:

@@ -50,7 +50,7 @@ def _at(line: int) -> Iterator[None]:
 
 def _told(error: Exception) -> str:
     if isinstance(error, RecursionError):
-        return "templates use each other without end"
+        return "templates include each other endlessly"
     return f"there is no {error}" if isinstance(error, KeyError) else str(error)
 
 
@@ -150,7 +150,7 @@ class Evaluation:
         if callable(value):
             return value(*given)
         if given:
-            raise TypeError(f"{shown(value)[:40]} is no function")
+            raise TypeError(f"{shown(value)[:40]} is not a function")
         return value
 
     def _logic(self, name: str, words: list[Expression], piped: list[Any], dot: Any, scopes: _Scopes) -> Any:
@@ -193,7 +193,7 @@ def _items(found: Any) -> Iterator[tuple[Any, Any]]:
             return ((number, number) for number in range(found))
         case list() | tuple() | range():
             return iter(enumerate(found))
-    raise TypeError(f"{shown(found)[:40]} is no list")
+    raise TypeError(f"{shown(found)[:40]} is not a list")
 
 
 def _field(value: Any, name: str) -> Any:

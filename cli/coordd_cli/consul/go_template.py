@@ -178,7 +178,7 @@ class _Parser:
         if first in ("template", "break", "continue"):
             self._take()
             if first != "template" and not self._loops:
-                raise self._error(f"{{{{ {first} }}}} stands in no loop")
+                raise self._error(f"{{{{ {first} }}}} is outside a loop")
             name = str(_literal(self._take().value)) if first == "template" else first
             return [TemplateCall(line, name, self._pipe() if self._tokens else None)]
         action = self._statement()
@@ -253,7 +253,7 @@ class _Parser:
             if token.kind == "word":
                 self._functions.setdefault(token.value, self._line)
         else:
-            raise self._error(f"{token.value} stands at a wrong place")
+            raise self._error(f"{token.value} is not allowed here")
         while self._tokens and self._tokens[0].kind == "field" and not self._tokens[0].spaced:
             found = Field(found, self._take().value[1:])
         return found
@@ -265,7 +265,7 @@ class _Parser:
 
     def _require_end(self) -> None:
         if self._tokens:
-            raise self._error(f"{self._tokens[0].value} stands at a wrong place")
+            raise self._error(f"{self._tokens[0].value} is not allowed here")
 
     def _split(self, code: str) -> list[Token]:
         tokens, at = [], 0

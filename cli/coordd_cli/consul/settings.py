@@ -62,7 +62,7 @@ def _number(value: Any) -> int:
     try:
         return int(value)
     except (TypeError, ValueError):
-        raise ValueError(f"{value} is no whole number") from None
+        raise ValueError(f"{value} is not an integer") from None
 
 
 def _connections(value: Any) -> Any:

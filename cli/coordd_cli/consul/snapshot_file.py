@@ -60,7 +60,7 @@ def _content(path: Path) -> bytes:
     except (OSError, EOFError, tarfile.TarError, zlib.error) as error:
         raise ConfigError(f"{path} can't be read as a file of `consul snapshot save`: {error}") from error
     if _STATE not in files or _SUMS not in files:
-        raise ConfigError(f"{path} is no file of `consul snapshot save`: it has no {_STATE}")
+        raise ConfigError(f"{path} is not a file from `consul snapshot save`: it has no {_STATE}")
     if b'"Format": "coordd' in files.get("meta.json", b""):
         raise ConfigError(f"{path} is a backup of coordd: coordctl backup restore {path}")
     if hashlib.sha256(files[_STATE]).hexdigest() not in files[_SUMS].decode(errors="replace"):

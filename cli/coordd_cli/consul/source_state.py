@@ -54,7 +54,9 @@ class _Consul:
         """Prepare a connection for the first request. Raises: ConfigError for a faulty address."""
         split = urlsplit(address if "://" in address else f"http://{address}")
         if split.scheme not in ("http", "https") or not split.hostname:
-            raise ConfigError(f"{address!r} is no address of Consul's HTTP API: must be such as http://127.0.0.1:8500")
+            raise ConfigError(
+                f"{address!r} is not a valid address of Consul's HTTP API: expected a URL such as http://127.0.0.1:8500"
+            )
         self._address = f"{split.scheme}://{split.netloc}"
         self._path = split.path.rstrip("/")
         self._headers = {"X-Consul-Token": token} if token else {}

@@ -152,7 +152,7 @@ def _scratch() -> Record:
     def put_into_map(name: str, key: str, value: Any, *, anew: bool = True) -> str:
         values = kept.setdefault(name, {})
         if not isinstance(values, dict):
-            raise ValueError(f"{name} is no map")
+            raise ValueError(f"{name} is not a map")
         if anew or key not in values:
             values[key] = value
         return ""
@@ -231,7 +231,7 @@ def _reckon(work: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:
 
     def result(by: Any, value: Any) -> Any:
         if _kind(by) is not int or _kind(value) is not int:
-            raise TypeError(f"{shown(value)[:40]} or {shown(by)[:40]} is no number")
+            raise TypeError(f"{shown(value)[:40]} or {shown(by)[:40]} is not a number")
         found = work(value, by)
         is_json = isinstance(value, JsonNumber) or isinstance(by, JsonNumber)
         return JsonNumber(found) if is_json and found == int(found) else found

@@ -331,7 +331,7 @@ def remove_server(stage: Stage) -> None:
 STEPS: tuple[Step, ...] = (
     Step("http", "Start a small HTTP server", start_http),
     Step("servers", "Start three servers", start_servers),
-    Step("bootstrap", "Found the cluster", bootstrap),
+    Step("bootstrap", "Bootstrap the cluster", bootstrap),
     Step("acl", "Turn access control on", bootstrap_acl),
     Step("tokens", "Make narrow tokens for agents and lock users", make_tokens),
     Step("agents", "Start agents on two hosts", start_agents),

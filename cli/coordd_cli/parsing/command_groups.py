@@ -179,7 +179,7 @@ def explain_options(command: click.Command) -> None:
             is_value = not suggestions.is_like_option(whole) or arguments[-1:] == ["VALUE"]
             if not told and arguments and is_value and not whole.startswith("--"):
                 line = " ".join([ctx.command_path, *arguments[:-1], "--", whole])
-                told = f"A value that begins with - stands behind --, as in: {line}"
+                told = f"Put -- before a value that begins with -, as in: {line}"
             text = f"No such option: {shown}. {told}".rstrip()
             raise click.NoSuchOption(shown, text, error.possibilities, ctx) from None
 

@@ -22,7 +22,7 @@ def milliseconds(text: str | int) -> int:
         return text
     found = re.fullmatch(r"(\d+(?:\.\d+)?)(ms|s|m|h|)", text.strip())
     if found is None:
-        raise typer.BadParameter(f"{text!r} is no duration; write for example 500ms, 10s, 5m or 1h")
+        raise typer.BadParameter(f"{text!r} is not a valid duration; expected for example 500ms, 10s, 5m or 1h")
     return round(float(found[1]) * _UNITS[found[2] or "s"])
 
 

@@ -118,7 +118,7 @@ class Latest:
             self._outdated.add(query)
             self._note(
                 f"the token may no longer read all of this {self._call.about_token}: what was last known is kept "
-                "until it may, or until this is started anew"
+                "until it may, or until this command is restarted"
             )
 
     def get(self, query: AnyQuery) -> View | None:

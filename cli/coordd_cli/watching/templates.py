@@ -177,7 +177,7 @@ class _Functions:
     def service(self, name: str, tag: str = "", status: str = "passing") -> list[Document]:
         """Return the instances of a service that are passing. With `status="any"` all are returned."""
         if status not in _STATES:
-            raise CoorddError(f"{status!r} is no state of a service: there are {', '.join(_STATES)}")
+            raise CoorddError(f"{status!r} is not a service status: expected one of {', '.join(_STATES)}")
         instances = self._ask(q.ServiceHealth(name))
         if not instances and name.lower() == SERVERS:
             instances = self._ask(ServerInstances())

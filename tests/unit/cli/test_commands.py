@@ -447,7 +447,7 @@ def test_autopilot_commands(server: SmallCluster, environment: Environment) -> N
     assert lines[1].split() == ["s1", "leader", "x", "yes", "20", "5"]
     assert lines[2:] == [
         "Voters that may fail now without harm: 0.",
-        "The cluster is about to change nothing by itself.",
+        "Autopilot has no changes planned.",
     ]
     server.replies[HealthRequest] = ClusterHealth(True, 0, (one,), ("s2 is removed",))
     assert run().splitlines()[-1] == "s2 is removed"
@@ -617,7 +617,7 @@ def loaded_by(*arguments: str, environment: Environment) -> set[str]:
 
 def test_help_explains_each_argument_once(environment: Environment) -> None:
     shown = coordctl("acl", "token", "delete", "--help", environment=environment).stdout
-    assert re.findall(r"ACCESSOR  .*", shown) == ["ACCESSOR  Not the secret.  [required]"]
+    assert re.findall(r"ACCESSOR  .*", shown) == ["ACCESSOR  The token's accessor, not its secret.  [required]"]
 
 
 def test_the_options_of_all_commands_are_named_once(environment: Environment) -> None:

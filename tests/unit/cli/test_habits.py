@@ -128,7 +128,7 @@ def test_an_option_is_not_taken_for_a_value(capsys: pytest.CaptureFixture[str]) 
     for typed, is_value in (("lock -bogus a", False), ("kv put a -bogus", True), ("lock -5", True)):
         with pytest.raises(SystemExit):
             app(typed.split(), prog_name="coordctl")
-        assert ("stands behind --" in capsys.readouterr().err) == is_value, typed
+        assert ("Put -- before" in capsys.readouterr().err) == is_value, typed
 
 
 def test_a_command_without_its_arguments_says_which_is_missing(capsys: pytest.CaptureFixture[str]) -> None:

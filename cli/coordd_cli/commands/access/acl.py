@@ -377,7 +377,7 @@ def _require_new(out: Path | None) -> None:
     if out is not None and exists(out):
         raise ConfigError(f"{out} exists already: name a new file for the secret")
     if out is not None and not os.access(out.parent, os.W_OK):
-        raise ConfigError(f"{out} can't be written: there is no such folder, or it is not yours")
+        raise ConfigError(f"{out} can't be written: its directory is missing or not writable")
 
 
 def _hand_over(call: Call, accessor: str, secret: str, out: Path | None) -> None:

@@ -47,7 +47,7 @@ def create_certificate(
     if "/" in name or not name.isprintable() or not name.strip("."):
         raise ConfigError(f"{name!a} can't be the name of the files")
     if wrong := [one for one in names if not _HOST.fullmatch(one)]:
-        raise ConfigError(f"{wrong[0]!a} is no name of a host, such as web1.example.com or *.example.com")
+        raise ConfigError(f"{wrong[0]!a} is not a valid host name, such as web1.example.com or *.example.com")
     try:
         issuer = x509.load_pem_x509_certificate(authority.certificate.read_bytes())
         signing = serialization.load_pem_private_key(authority.key.read_bytes(), None)
@@ -60,7 +60,7 @@ def create_certificate(
     except (ValueError, TypeError) as error:
         raise ConfigError(f"no certificate was made: {error}") from error
     if not isinstance(signing, ec.EllipticCurvePrivateKey):
-        raise ConfigError(f"{authority.key} is no key that `coordctl tls ca create` has made")
+        raise ConfigError(f"{authority.key} is not a key from `coordctl tls ca create`")
     key = ec.generate_private_key(ec.SECP256R1())
     purpose = ExtendedKeyUsageOID.CLIENT_AUTH if client else ExtendedKeyUsageOID.SERVER_AUTH
     builder = _builder(x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)]), issuer.subject, key, days)

@@ -47,7 +47,7 @@ def cluster(
 
     if secret_file is not None:
         if out is not None:
-            raise ConfigError("--out is for a new secret: leave out --secret-file")
+            raise ConfigError("--out is for a new secret: omit --secret-file")
         public = read_cluster_secret(secret_file).pair.public
         call.render.done(public, cluster_key=public)
         return

@@ -138,7 +138,7 @@ def _require_apart(prefixes: Sequence[str], homes: Sequence[Home]) -> None:
     for prefix in prefixes:
         if other := next((one for one in known if one != prefix and _overlap(one, prefix)), ""):
             why = "name one of them" if other in prefixes else f"{other} was moved already"
-            raise ConflictError(f"{prefix} and {other} overlap, so they can't be moved each by itself: {why}")
+            raise ConflictError(f"{prefix} and {other} overlap, so they can't be moved separately: {why}")
 
 
 def _overlap(one: str, other: str) -> bool:
@@ -162,8 +162,8 @@ def _missing(call: Call, name: str) -> str:
     answers = call.link.ask_servers(servers)
     silent = [f"{server_name(one.id)} ({one.client_address})" for one in servers if one.public_key not in answers]
     if silent:
-        return f"{name} starts on {', '.join(silent)}. If that takes long, a server's log tells why: its port may be in use"
-    return f"the servers of {name} found a cluster"
+        return f"{name} starts on {', '.join(silent)}. If that takes long, see the server's log: its port may be in use"
+    return f"the servers of {name} are bootstrapping"
 
 
 @app.command("move")

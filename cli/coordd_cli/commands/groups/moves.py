@@ -72,7 +72,7 @@ def wait(call: "Call", missing: Callable[[], str], patience: float | None = None
             last, moved_at = sentence, now
         if now - moved_at > patience:
             raise TimedOutError(
-                f"given up after {patience:.0f} s without progress: {last}{trouble}. The same command goes on from here"
+                f"given up after {patience:.0f} s without progress: {last}{trouble}. Run the same command again to resume"
             )
         if now - told_at > _SILENCE_SECONDS and last + trouble != told:
             told, told_at = last + trouble, now
@@ -273,9 +273,9 @@ def servers_of(group: GroupInfo, first: Iterable[ServerInfo]) -> tuple[ServerInf
 def _to_copy(prefix: str, source: Side, target: Side) -> str:
     copy = target.copy(prefix)
     if copy is None:
-        raise ConflictError(f"{target.name} does not copy {prefix} any more: somebody has ended that")
+        raise ConflictError(f"{target.name} no longer mirrors {prefix}: another client stopped the mirror")
     if copy.stopped:
-        raise ConflictError(f"{target.name} does not go on copying {prefix}: {copy.stopped}")
+        raise ConflictError(f"{target.name} stopped mirroring {prefix}: {copy.stopped}")
     if copy.whole and copy.current_at == copy.heard_at:
         return ""
     if copy.whole and not copy.trouble:
@@ -301,4 +301,4 @@ def _to_take(prefix: str, source: Side, target: Side) -> str:
 def _to_delete(prefix: str, source: Side, target: Side) -> str:
     if source.home(prefix).stage < 2:
         return f"{source.name} deletes its old keys. {prefix} lives in {target.name} already"
-    return f"{target.name} ends the move of {prefix}" if target.copy(prefix) is not None else ""
+    return f"{target.name} is finishing the move of {prefix}" if target.copy(prefix) is not None else ""

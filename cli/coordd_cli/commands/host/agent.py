@@ -72,7 +72,7 @@ def leave(call: Call) -> None:
     """Remove this host from the catalog and stop its agent. An agent that is merely stopped stays in the catalog as
     failed."""
     call.link.local(Leave(), Ok)
-    call.render.done("this host has left the cluster, and its agent ends", left=True)
+    call.render.done("this host has left the cluster, and its agent is stopping", left=True)
 
 
 @command

@@ -58,7 +58,7 @@ def install_units(
             raise ConfigError(f"{path} can't be written: {os.strerror(error.errno or 0).lower()}") from error
         call.render.done(f"{path}", file=str(path))
     for closed in _close_files(root / _DIRECTORY):
-        call.render.note(f"{closed} stays closed to other users, though its folder will be open to them")
+        call.render.note(f"{closed} stays closed to other users, though its directory will be open to them")
 
 
 def _close_files(directory: Path) -> list[Path]:

@@ -47,10 +47,10 @@ def sql(
     from coordd import inspection
 
     if schema and query:
-        raise UsageError("--schema stands alone, without a query")
+        raise UsageError("--schema can't be combined with a query")
     place = call.settings.data_dir if file is None else file
     if file is None and not exists(place):
-        raise NotFoundError(f"there is no {place}: name the data folder of a server on this host with --file")
+        raise NotFoundError(f"there is no {place}: name the data directory of a server on this host with --file")
     with (inspection.open_log if log else inspection.open_state)(place) as opened:
         if schema:
             print(opened.schema())

@@ -56,7 +56,7 @@ def validate(
         for fault in wrong:
             call.render.note(fault)
     if wrong:
-        raise ConfigError(f"faults found: {len(wrong)}")
+        raise ConfigError(f"errors found: {len(wrong)}")
 
 
 def _files(path: Path) -> list[Path]:

@@ -101,7 +101,7 @@ def delete(
     there = _is_there(call, key, recurse)
     done = _delete_tree(call, key) if recurse else call.link.write(KvDelete(key, cas, fence), Done)
     _require(done, key, cas)
-    nothing = "nothing to delete: no key begins so" if recurse else "nothing to delete: there is no such key"
+    nothing = "nothing to delete: no key has this prefix" if recurse else "nothing to delete: there is no such key"
     if not there and key[1:] and key.startswith("/") and _is_there(call, key[1:], recurse):
         nothing += f"; {key[1:]} is another one"
     told = f"deleted, index {done.index}" if there else nothing

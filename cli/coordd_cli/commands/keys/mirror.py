@@ -47,7 +47,9 @@ def follow(
             f"{source} may not read {prefix} here, so it could not follow after `coordctl kv promote {prefix}`. Let it do so"
             f" in its policy: `coordctl acl policy list` shows datacenter-…"
         )
-    call.render.done(f"{prefix} follows {source}: `coordctl kv mirrors` shows how far", prefix=prefix, source=source)
+    call.render.done(
+        f"{prefix} follows {source}: `coordctl kv mirrors` shows the progress", prefix=prefix, source=source
+    )
 
 
 @app.command("promote")
@@ -137,7 +139,7 @@ def aside(
     if delete:
         while not call.link.write(ForgetAside(prefix), Done).ok:
             pass
-        call.render.done(f"{prefix}: nothing is kept aside any more", prefix=prefix)
+        call.render.done(f"{prefix}: all conflicts are deleted", prefix=prefix)
         return
     found = list[AsideKey]()
     page = call.link.read(ListAside(prefix), Aside)

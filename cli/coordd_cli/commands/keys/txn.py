@@ -125,7 +125,7 @@ def _step(line: str, words: list[str], fence: Fence | None) -> Step:
         case ["deregister", name]:
             node, service = _on_node(name)
             return txn.deregister(node, service=service)
-    raise UsageError(f"{_named(line)} is no step; see coordctl txn --help")
+    raise UsageError(f"{_named(line)} is not a valid step; see coordctl txn --help")
 
 
 def _state(line: str, text: str) -> State:

@@ -121,11 +121,11 @@ def run(
     these names, put -- before the command: coordctl lock list -- COMMAND.
     """
     if not arguments:
-        raise UsageError(f"what is to run while {name!r} is held? coordctl lock {name} -- COMMAND")
+        raise UsageError(f"missing command to run while {name!r} is held: coordctl lock {name} -- COMMAND")
     if also and (limit > 1 or fenced):
-        raise UsageError("--also takes locks that are held alone or shared, without --limit")
+        raise UsageError("--also can't be combined with --limit or --fenced")
     if once and (also or shared or limit > 1):
-        raise UsageError("--once goes with one lock that is held alone")
+        raise UsageError("--once can't be combined with --also, --shared or --limit")
     from coordd_cli.locks.locked_run import run_locked
 
     seconds = ttl / 1000, None if wait is None else wait / 1000

@@ -77,7 +77,7 @@ def members(call: Call) -> None:
     call.render.rows(rows, columns)
     for name in [row["name"] for row in rows if row["state"] == _DATA_LOST and not row.get("group")]:
         call.render.note(
-            f"{name} runs without the data that it had: if it is lost, add {name} anew with "
+            f"{name} runs without the data that it had: if it is lost, add {name} again with "
             f"`coordctl operator raft add-peer {name} --replaces {name}`"
         )
     for one in servers:
@@ -173,7 +173,7 @@ def info(
         call.render.one(dict(sorted(metrics.items())))
         return
     if figure not in metrics:
-        raise typer.BadParameter(f"there is no figure {figure!r}; there are {', '.join(sorted(metrics))}")
+        raise typer.BadParameter(f"unknown field {figure!r}; expected one of {', '.join(sorted(metrics))}")
     call.render.done(str(metrics[figure]), **{figure: metrics[figure]})
 
 

@@ -66,7 +66,7 @@ def autopilot(call: Call) -> None:
     ]
     call.render.rows(rows, list(rows[0]))
     call.render.done(f"Voters that may fail now without harm: {health.failure_tolerance}.")
-    for sentence in health.advice or ("The cluster is about to change nothing by itself.",):
+    for sentence in health.advice or ("Autopilot has no changes planned.",):
         call.render.done(sentence)
 
 

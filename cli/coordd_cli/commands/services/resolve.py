@@ -44,7 +44,7 @@ def resolve(
     from coordd.resolver import dns_query
 
     if record_type.upper() not in dns_query.record_types():
-        raise UsageError(f"{record_type!r} is no type of DNS record; try A, AAAA, SRV, TXT, PTR or ANY")
+        raise UsageError(f"{record_type!r} is not a DNS record type; try A, AAAA, SRV, TXT, PTR or ANY")
     address, domain = _dns_place(call)
     host, port = split_address(address)
     full = name if "." in name else f"{name}.service.{domain}"

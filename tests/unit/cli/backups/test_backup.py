@@ -110,7 +110,7 @@ def test_concurrent_change_is_not_overwritten(server: SmallCluster, environment:
         changes = compare(link, "", [ArchivedKey(key, 0, b"then") for key in ("a", "b", "c")])
         server.seed(KvPut("a", b"newer"))
         server.seed(KvPut("c", b"newer"))
-        with pytest.raises(ConflictError, match="a, c: changed by somebody else"):
+        with pytest.raises(ConflictError, match="a, c: modified concurrently"):
             put_back(link, changes)
         assert {one.key: one.value for one in link.read(KvList(""), KvPairs).pairs} == {
             "a": b"newer",

@@ -128,7 +128,7 @@ def test_follow_without_permission_fails(server: SmallCluster, environment: Envi
     server.errors[FollowLog] = Error("denied", "acl:write is needed")
     assert "acl:write is needed" in run("backup", "follow", str(tmp_path), status=4)
     for command in (["follow"], ["save", "--keep", "3"]):
-        assert "make it first: install -d" in run("backup", *command, str(tmp_path / "none"), status=1)
+        assert "create it first: install -d" in run("backup", *command, str(tmp_path / "none"), status=1)
 
 
 def test_two_clusters_in_one_directory_keep_separate_backups(

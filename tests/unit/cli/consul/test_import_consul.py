@@ -209,7 +209,7 @@ def test_invalid_values_are_reported_and_the_others_imported() -> None:
     assert found.agent["address"] == "10.0.0.9"
     told = {one.setting: (one.part, one.note) for one in found.remarks}
     assert told["dns_config.node_ttl"][0] == told["no_such"][0] == MISSING
-    assert converted({"dns_config": {"soa": {"min_ttl": "30s"}}}).remarks[0].note.endswith("30s is no whole number")
+    assert converted({"dns_config": {"soa": {"min_ttl": "30s"}}}).remarks[0].note.endswith("30s is not an integer")
     assert 'invalid duration "soon"' in told["dns_config.node_ttl"][1]
     assert told["dns_config.udp_answer_limit"][0] == DIFFERS
 

@@ -148,7 +148,7 @@ def test_until_all_is_here_a_template_only_says_what_it_needs(render) -> None:
         ('{{ keys("none/", required=true) }}', "there are no keys that begin with 'none/'"),
         (
             '{{ service("web", status="passng") }}',
-            "'passng' is no state of a service: there are any, passing, warning, critical",
+            "'passng' is not a service status: expected one of any, passing, warning, critical",
         ),
         ("{{ nothing }}", "'nothing' is undefined"),
         ("{{ 1 / 0 }}", "division by zero"),
