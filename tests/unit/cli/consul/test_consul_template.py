@@ -343,7 +343,7 @@ def test_random_layouts_give_the_times_that_go_gives() -> None:
         ('{{ range safeLs "app/a" }}{{ end }}{{ range safeLs "none" }}{{ end }}', "no keys that begin with 'none'"),
         ('{{ service "web|passng" }}', "line 1: 'passng' is not a service status: expected one of any, passing,"),
         ('{{ service "web" "passing" "up" }}', "'up' is not a service status"),
-        ('{{ service "web?ns=a" }}', "is no service"),
+        ('{{ service "web?ns=a" }}', "is not a valid service"),
     ],
 )
 def test_template_error_names_its_line(template: str, reason: str, monkeypatch: pytest.MonkeyPatch) -> None:
