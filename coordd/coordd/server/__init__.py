@@ -1,7 +1,8 @@
-"""The server process `coordd`: one event loop that drives the consensus core, the log, the state
-and the sockets.
+"""The server process `coordd`: one event loop that drives Raft, the log, the state machine and the
+sockets.
 
-Where to begin: `main.py` is the command, `daemon.py` the loop, and `node.py` connects the core with
-the log and the state. `requests/` answers clients, `members/` connects the servers of a cluster,
-`leader/` holds what only a leader does, and `maintenance/` cares for the files of log and state.
+Start with `main.py` (the command), `daemon.py` (the loop) and `consensus/node.py` (connects Raft to
+the log and the state machine). `requests/` serves clients, `members/` tracks the cluster's servers,
+`leader/` holds leader-only work, and `maintenance/` maintains the log and state files. The contract
+`server-layers` in pyproject.toml lists the layers.
 """

@@ -1,8 +1,8 @@
-"""Build a server from its parts.
+"""Build a server from its components.
 
-In a process the surroundings (`Deps`) are threads, sockets and the kernel's clock (`daemon.py`).
-The simulator and the tests pass replacements, and run the same code. The caller then starts the
-node and runs the loop.
+In production the dependencies (`Deps`) are threads, sockets and the kernel's clock (`daemon.py`).
+The simulator and the tests inject fakes, and run the same code. The caller then starts the node and
+runs the loop.
 """
 
 from coordd.server.consensus.node import Node

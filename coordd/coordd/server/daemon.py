@@ -1,17 +1,17 @@
-"""The server as a process: it opens files and sockets, and runs the event loop.
+"""The server process: opens files and sockets, and runs the event loop.
 
-One thread, the loop, makes all decisions. Other threads only wait for disks (the log writer, the
-helper and the flusher) or check keys (the gate). They report to the loop through a wake-up, so the
-loop waits in one place only, its poller. There is one exception: the loop does small writes of the
-log itself (`small_writes.py`).
+The loop thread makes all decisions. Other threads only wait for disks (the log writer, the helper
+and the flusher) or authenticate keys (the gate). They wake the loop when they finish, so the loop
+blocks only in its poller. The one exception is that the loop does small log writes itself
+(`small_writes.py`).
 
-In one turn the loop
+Each loop iteration
 
-1. handles messages from other servers,
-2. handles results of other threads,
-3. handles requests of clients, and proposes all their writes together,
-4. applies committed entries and answers their clients,
-5. evaluates reads and watches.
+  1. handles messages from other servers,
+  2. handles results from other threads,
+  3. handles client requests, and proposes their writes as one batch,
+  4. applies committed entries and replies to their clients,
+  5. evaluates reads and watches.
 
 Each step is bounded, so that busy clients can't delay a heartbeat.
 """
@@ -75,16 +75,18 @@ _APPLY_ENTRIES = 512
 _OFTEN_SECONDS = 0.1
 _LONGEST_SLEEP = 0.1
 _PUSH_SECONDS = 0.002
-"""Pause between two looks at a snapshot connection that has no room."""
+"""Poll interval for a snapshot connection whose send buffer is full."""
 _HANDOVER_SECONDS = 1.5
 _GROUPS_SECONDS = 2.0
-"""How long the groups' servers on this host may take to end. Then they are killed."""
+"""How long the Raft group servers on this host may take to exit before they are killed."""
 
 
 def boot_clock() -> Callable[[], float]:
-    """Return a monotonic clock, in seconds, that goes on while the machine is suspended: with one
-    that stops, an expired lease would look valid afterwards. It is read many times for each write:
-    a `partial` of a C function has no Python function around it."""
+    """Return a monotonic clock, in seconds, that keeps running while the machine is suspended.
+
+    With a clock that stops, an expired lease would look valid after a resume. Each write reads the
+    clock many times, so it is a `partial` of a C function, without Python call overhead.
+    """
     return partial(time.clock_gettime, time.CLOCK_BOOTTIME)
 
 
@@ -105,7 +107,8 @@ class Daemon:
         manager: ServiceManager,
         parent: Pipe | None = None,
     ) -> None:
-        """Open the server. That of a group has a `parent`, the first cluster's server here."""
+        """Open the server. For a Raft group's server, `parent` is the pipe to the root cluster's
+        server on this host."""
         self._started = clock()
         self._settings = settings
         self._log = log
@@ -155,9 +158,11 @@ class Daemon:
             raise
 
     def _approve(self, identity: Identity, recovered: Recovered) -> None:
-        """Check a used data folder before anything in it is changed: it must belong to this server,
-        and its state must be undamaged. A damaged state is accepted if there are other servers to
-        fetch one from. Raises: ConfigError, DamagedError."""
+        """Verify an existing data directory before modifying it.
+
+        The directory must belong to this server, and its state must be intact. A damaged state is
+        accepted if other servers can supply a snapshot. Raises: ConfigError, DamagedError.
+        """
         if recovered.newest_configuration is None:
             require_listed_key(self._settings, self._pair.public)
         require_membership(self._settings, identity.server, self._pair.public, recovered.newest_configuration)
@@ -189,7 +194,7 @@ class Daemon:
         self._told = DelegatedAcl(parent, clock) if parent is not None else None
         self._often_at = 0.0
         self._told_full = False
-        """Whether the log already says that the disk is full."""
+        """Whether the full disk has already been logged."""
         self._stopping_since: float | None = None
         deps = self._make_ports(identity)
         self._links = deps.links
@@ -218,7 +223,7 @@ class Daemon:
         self._links.follow_roster()
 
     def _open_recovered(self, recovered: Recovered) -> Machine:
-        """Open the state, or an empty one in the place of a damaged one."""
+        """Open the state, replacing a damaged one with an empty one."""
         if self._state_damage:
             self._log.error("state damaged", reason=self._state_damage, advice="it is fetched from another server")
             self._files.set_aside(recovered.base.state_file)
@@ -273,7 +278,8 @@ class Daemon:
         )
 
     def _recover(self) -> Recovered:
-        """Return what the storage holds. The state file of a new server is given its name first."""
+        """Return the data recovered from storage. On a new server, first give the state file its
+        name."""
         recovered = self._store.recover()
         if recovered.base.state_file:
             return recovered
@@ -284,15 +290,15 @@ class Daemon:
         return self._bounded(Machine.open(path, examined=True, cache_mib=self._settings.storage.state_cache_mib))
 
     def _bounded(self, machine: Machine) -> Machine:
-        """Let the machine commit before its changes take more room than its write-ahead log may have."""
+        """Make the state machine commit before its changes exceed the write-ahead log limit."""
         machine.max_held_bytes = min(machine.max_held_bytes, self._settings.storage.wal_limit_bytes)
         return machine
 
     # --- the loop -----------------------------------------------------------------------------------------------------
 
     def run(self) -> None:
-        """Run the loop until `stop` was called and leadership is handed over. Raises: CoorddError
-        if the process must end."""
+        """Run the loop until `stop` is called and leadership is transferred. Raises: CoorddError if
+        the process must exit."""
         poller = self._poller
         for thing in (self._peer_sockets, self._client_socket, self._wakeup):
             poller.register(thing)
@@ -317,12 +323,12 @@ class Daemon:
             self._turn(poller.poll(self._sleep()))
 
     def reload(self) -> None:
-        """Ask the loop to read the configuration file again. Signal handlers may call this."""
+        """Make the loop reload the configuration file. Safe to call from a signal handler."""
         self._reload.asked = True
         self._wakeup.wake()
 
     def stop(self) -> None:
-        """Ask the loop to hand leadership over and to end. Signal handlers may call this."""
+        """Make the loop transfer leadership and exit. Safe to call from a signal handler."""
         if self._stopping_since is None:
             self._stopping_since = clock()
         self._wakeup.wake()
@@ -368,9 +374,11 @@ class Daemon:
         return max(0.0, due - now)
 
     def _turn(self, ready: Collection[object]) -> None:
-        """Run one turn of the loop. `ready` holds the sockets that have messages, and the wake-up
-        if it was used. The others are not asked, because that costs noticeable time in a turn with
-        a single message."""
+        """Run one loop iteration.
+
+        `ready` holds the readable sockets, and the wake-up if it fired. Other sockets are not read,
+        because that is a noticeable cost in an iteration with a single message.
+        """
         now = clock()
         late = now - self._node.next_deadline  # Read now, because handling a message may move the deadline.
         if late > 0:
@@ -420,7 +428,7 @@ class Daemon:
         self._take_completions()
 
     def _often(self, now: float) -> None:
-        """Do the regular work. All that is called from here runs about ten times a second."""
+        """Run periodic work, about ten times a second."""
         self._manager.alive()
         self._clients.tick(now)
         if self._stopping_since is None:
@@ -453,8 +461,8 @@ class Daemon:
             self._care.applied(batch, now)
 
     def _finished(self, since: float) -> bool:
-        """Return whether the process may end: another server leads, none could, or the handover has
-        taken too long. The groups' servers on this host do the same meanwhile."""
+        """Return whether the process may exit: another server leads, none can, or the leadership
+        transfer timed out. The Raft group servers on this host shut down in parallel."""
         now = clock()
         self._groups.stop(now)
         return self._handed_over(since, now) and (self._groups.ended or now - since > _GROUPS_SECONDS)
@@ -474,7 +482,7 @@ class Daemon:
         log_event(self._log, fact.name, **fact.values)
 
     def _tell_space(self) -> None:
-        """Log when the disk becomes full, or was so at the start, and when it has space again."""
+        """Log when the disk becomes full (or is full at startup), and when it has space again."""
         full = self._node.disk_full
         if full and not self._told_full:
             log_event(

@@ -1,4 +1,5 @@
-"""The surroundings of a server. The daemon has real ones, the simulator and the tests others."""
+"""A server's injected dependencies: real ones in the daemon, fakes in the simulator and the
+tests."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -28,11 +29,12 @@ from coordd.types import ServerId, Term
 
 @dataclass(frozen=True, kw_only=True)
 class Deps:
-    """What a server needs from outside, such as connections, files, threads and clocks."""
+    """Connections, files, threads and clocks that a server uses."""
 
     settings: ServerSettings
     hello: Hello
-    """The introduction that this server sends to other servers. Its `sender` is this server's ID."""
+    """The handshake message that this server sends to its peers. Its `sender` is this server's
+    ID."""
     raft: Raft
     writer: SmallWrites
     links: PeerLinks
@@ -50,22 +52,22 @@ class Deps:
     clock: Callable[[], float]
     """Monotonic seconds."""
     wall: Callable[[], float]
-    """Seconds of the Unix epoch."""
+    """Unix time in seconds."""
     open_state: Callable[[str], Machine]
     start_gateway: Callable[[], tuple[Pipe, Process]]
     """Starts the gateway to other datacenters. Raises: OSError, TransportError."""
     watch: Callable[[Any, bool], None]
-    """Called with a thing that can be polled when the loop must watch it, and before it is closed."""
+    """Called with a pollable object to register it with the loop, and again before it is closed."""
     delegated_acl: DelegatedAcl | None = None
-    """In a group, what its tokens may do."""
+    """In a Raft group, the token permissions obtained from the root cluster."""
     on_event: Callable[[LogEvent], None] = lambda fact: None
-    """Called with each event in the life of the server."""
+    """Called with each of the server's lifecycle events."""
     metrics: Callable[[], dict[str, str | int | float | bool]] = dict
     """Returns further values for `coordctl info`."""
     snapshot_idle_seconds: float = 30.0
-    """Time without progress after which a transfer is given up."""
+    """Time without progress after which a snapshot transfer is aborted."""
     snapshot_keep_seconds: float = 60.0
-    """How long a copy of the state is kept that no follower needs."""
+    """How long a snapshot is kept after the last follower needed it."""
 
     @property
     def me(self) -> ServerId:

@@ -1,7 +1,7 @@
-"""The server's side of the gateway to other datacenters.
+"""The server's side of the gateway to remote datacenters.
 
-The process runs only while a datacenter is joined. If it ends or hangs it is started again, after a
-growing pause. Requests that were under way then end with `outcome-unknown`.
+The gateway process runs only while a datacenter is joined. If it exits or hangs, it is restarted
+with backoff, and requests in flight fail with `outcome-unknown`.
 """
 
 import time
@@ -37,13 +37,13 @@ from coordd.state.schema import DatacenterRow
 from coordd.transport.pipe import Pipe
 
 PROPOSED: frozenset[type] = frozenset((RenewDatacenter, CopyKeys, EndMove))
-"""Commands that the gateway may have proposed. No token may send them."""
+"""Commands that only the gateway may propose. No token may send them."""
 NO_PATH = "No path to datacenter"
-"""Consul's words, which its clients know."""
+"""Consul's error text, which its clients match on."""
 MAX_REQUESTS, MAX_WAITING = 2_048, 8_192
-"""Requests to one datacenter that may be under way, and reads that may wait there for a change."""
+"""Limits per remote datacenter: requests in flight, and blocking queries."""
 _SILENT_SECONDS = 15.0
-"""A gateway that has told nothing for this long hangs."""
+"""A gateway that is silent for this long is considered hung."""
 _RENEW_SECONDS = 10.0
 _PROPOSAL_SECONDS = 30.0
 
@@ -53,14 +53,15 @@ class _Traffic:
 
     def __init__(self, name: str) -> None:
         self.passed = self.refused = 0
-        """Their number since the start of this server."""
+        """Number of requests since this server started."""
         self.requests = Quota(MAX_REQUESTS, f"requests to {name}")
         self.waits = Quota(MAX_WAITING, f"reads of {name} that wait for a change")
         self.accepted = Accepted()
 
     def caller(self, token: str, connection: bytes, *, judged: bool) -> Caller:
-        """Return for whom a request takes a place. The servers here can't judge the token, so only
-        one that was accepted there has a share of its own."""
+        """Return the caller whose quota a request counts against. This cluster can't validate a
+        remote token, so a token gets its own quota only after the remote datacenter has accepted
+        it."""
         over = OF_CONNECTION, connection
         if not judged:
             return (over,)
@@ -72,13 +73,13 @@ class _Waiting(NamedTuple):
     waiter: Waiter
     traffic: _Traffic
     token: str
-    """The token that an answer proves to be valid there, or ""."""
+    """The token that a successful response proves valid in the remote datacenter, or ""."""
     release: Callable[[], None]
-    """Frees its place. The cluster's own requests have none."""
+    """Releases the request's quota slot. The cluster's own requests take none."""
 
 
 class GatewayProcess:
-    """All of it that is on the server's loop."""
+    """Supervises the gateway process and forwards requests to it. Runs on the server's loop."""
 
     def __init__(
         self,
@@ -87,7 +88,8 @@ class GatewayProcess:
         propose: Callable[[Command, Waiter, float], None],
         servers: Callable[[], Servers],
     ) -> None:
-        """Create it without a process. `propose` proposes a command of the leader itself."""
+        """Initialize without starting the process. `propose` proposes a command on the leader's own
+        behalf."""
         self._node = node
         self._answers = deps.answers
         self._propose = propose
@@ -105,7 +107,7 @@ class GatewayProcess:
         self._numbers = 0
         self._waiting: dict[int, _Waiting] = {}
         self.waiting: Waits[_Waiting] = Waits()
-        """The same requests, but for those of the cluster itself."""
+        """The same requests, excluding the cluster's own."""
         self._traffic: dict[str, _Traffic] = {}
         self._renewed_at = 0.0
         self._leads = False
@@ -122,9 +124,12 @@ class GatewayProcess:
         choice: PreparedQuery | None = None,
         rules: TokenRules | None = None,
     ) -> None:
-        """Pass a request with this token on, also while the line is cut: the gateway may have a
-        last answer. With `choice`, only the instances that this query chooses are returned, and
-        with `rules` only those that they allow. Raises: NoPathError, BusyError."""
+        """Forward a request with this token, even while the WAN link is down: the gateway may have
+        a cached response.
+
+        `choice` restricts the result to the instances that this query selects, and `rules` to those
+        that the rules allow. Raises: NoPathError, BusyError.
+        """
         if body.datacenter not in self._joined:
             raise NoPathError(NO_PATH)
         traffic = self._traffic[body.datacenter]
@@ -133,12 +138,12 @@ class GatewayProcess:
             raise NoPathError(NO_PATH)
         budget = int(1000 * time_to_work(waiter.deadline - now, maximum=0.5))
         self._numbers += 1
-        asked = asked_remote(body)
-        places = traffic.waits if isinstance(asked, Read) and asked.waits else traffic.requests
+        remote_query = asked_remote(body)
+        places = traffic.waits if isinstance(remote_query, Read) and remote_query.waits else traffic.requests
         caller = traffic.caller(token, waiter.connection, judged=self._node.machine.acl_enabled)
-        size = max(waiter.size, decoded_size(asked))  # the gateway keeps it decoded
+        size = max(waiter.size, decoded_size(remote_query))  # the gateway keeps it decoded
         release: Callable[[], None] = partial(places.release, caller, size) if waiter.connection else lambda: None
-        proved = token if isinstance(asked, Read | Write) else ""
+        proved = token if isinstance(remote_query, Read | Write) else ""
         one = _Waiting(self._numbers, waiter, traffic, proved, release)
         ask = gateway.Ask(one.number, body.datacenter, token, max(1, budget), body.body, body.service, choice, rules)
         try:
@@ -158,19 +163,19 @@ class GatewayProcess:
     def ask_itself(
         self, datacenter: str, body: Read, then: Callable[[ReplyBody], None], deadline: float, now: float
     ) -> None:
-        """Ask with the token of this cluster. Raises: as `ask`."""
+        """Send a request to a remote datacenter with this cluster's own token. Raises: as `ask`."""
         if datacenter not in self._joined:
             raise NoPathError(NO_PATH)
         token = self._joined[datacenter][1].token
         self.ask(token, elsewhere(datacenter, body), Waiter(b"", 0, deadline, then=then), now)
 
     def cancel(self, connection: bytes, request: int) -> None:
-        """Forget a request whose client does not wait any more, if there is one."""
+        """Drop a request whose client has stopped waiting, if it exists."""
         if (one := self.waiting.remove(connection, request)) is not None:
             self._forget(one)
 
     def gone(self, connection: bytes) -> None:
-        """Forget the requests of a connection that was lost."""
+        """Drop the requests of a lost connection."""
         for one in self.waiting.remove_all(connection):
             self._forget(one)
 
@@ -181,14 +186,14 @@ class GatewayProcess:
             self._pipe.send(gateway.encode_gateway(gateway.Forget(one.number)))
 
     def datacenters(self, *, groups: bool = False) -> tuple[DatacenterInfo, ...]:
-        """Return the joined datacenters, the nearest first, and `groups` if asked for."""
-        found = []
+        """Return the joined datacenters, nearest first. With `groups`, include Raft groups."""
+        datacenters = []
         for name, (row, _) in self._joined.items():
             if not groups and self._node.machine.is_together_with(name):
                 continue
             line = self._lines.get(name) or gateway.Line(name, False, 0, -1, "the gateway starts", ())
             traffic = self._traffic[name]
-            found.append(
+            datacenters.append(
                 DatacenterInfo(
                     name,
                     row.cluster_id,
@@ -201,20 +206,22 @@ class GatewayProcess:
                     row.create_index,
                 )
             )
-        return tuple(sorted(found, key=lambda one: (not one.up, one.round_trip_us, one.name)))
+        return tuple(sorted(datacenters, key=lambda one: (not one.up, one.round_trip_us, one.name)))
 
     def metrics(self) -> dict[str, int | str]:
-        """Return figures for `coordctl info`, of all datacenters together."""
-        found = self.datacenters()
-        beside = [one for one in self.datacenters(groups=True) if one not in found]
+        """Return metrics for `coordctl info`, aggregated over all datacenters."""
+        datacenters = self.datacenters()
+        beside = [one for one in self.datacenters(groups=True) if one not in datacenters]
         return {
-            "datacenters_joined": len(found),
-            "datacenters_cut": sum(not one.up for one in found),
-            "lost_datacenters": ", ".join(sorted(one.name for one in found if not one.up)),
-            "datacenter_round_trip_ms": max((one.round_trip_us for one in found), default=0) // 1000 if found else -1,
-            "datacenter_contact_ms": max((one.contact_ms for one in found), default=-1),
-            "datacenter_requests": sum(one.requests for one in found),
-            "datacenter_refused": sum(one.refused for one in found),
+            "datacenters_joined": len(datacenters),
+            "datacenters_cut": sum(not one.up for one in datacenters),
+            "lost_datacenters": ", ".join(sorted(one.name for one in datacenters if not one.up)),
+            "datacenter_round_trip_ms": max((one.round_trip_us for one in datacenters), default=0) // 1000
+            if datacenters
+            else -1,
+            "datacenter_contact_ms": max((one.contact_ms for one in datacenters), default=-1),
+            "datacenter_requests": sum(one.requests for one in datacenters),
+            "datacenter_refused": sum(one.refused for one in datacenters),
             "groups": len(beside),
             "groups_cut": sum(not one.up for one in beside),
             "lost_groups": ", ".join(sorted(one.name for one in beside if not one.up)),
@@ -222,8 +229,8 @@ class GatewayProcess:
         }
 
     def _metrics_of_copies(self) -> dict[str, int]:
-        found = self._node.machine.query(ListCopies(), ALLOW_ALL).value
-        copies = found.copies if isinstance(found, Copies) else ()
+        mirrors = self._node.machine.query(ListCopies(), ALLOW_ALL).value
+        copies = mirrors.copies if isinstance(mirrors, Copies) else ()
         current = min((one.current_at for one in copies if one.current_at and not one.in_charge), default=0)
         failing = [
             one for one in copies if one.stopped or (one.trouble and not (one.in_charge and one.trouble == NO_PATH))
@@ -251,7 +258,7 @@ class GatewayProcess:
             self._pipe.flush()
 
     def take_in(self, now: float) -> None:
-        """Handle what the gateway has sent. To be called when `poll_target` is readable."""
+        """Handle messages from the gateway. Call this when `poll_target` is readable."""
         if self._pipe is None:
             return
         for frame in self._pipe.receive():
@@ -277,7 +284,7 @@ class GatewayProcess:
             self._lose(now, "it has ended")
 
     def tick(self, now: float) -> None:
-        """Follow the state, and look after the process."""
+        """Pick up state changes, and supervise the process."""
         if not self._joined and not self._node.machine.has_datacenters:
             return
         if self._leads is not self._node.ready:
@@ -306,7 +313,7 @@ class GatewayProcess:
             self._answer(number, error_body(OutcomeUnknownError("the other datacenter has not answered in time")))
 
     def close(self) -> None:
-        """End the process. Whoever waits for an answer is told."""
+        """Stop the process, and fail the pending requests."""
         if self._pipe is not None:
             self._watch(self, False)
             self._pipe.close()
@@ -336,7 +343,7 @@ class GatewayProcess:
         self._restarts.lost(now)
 
     def _follow(self) -> None:
-        """Take over which datacenters are joined."""
+        """Update the set of joined datacenters from the state."""
         self._joined = {
             row.name: (row, gateway.Joined(row.name, row.cluster_id, servers, row.token))
             for row, servers in self._node.machine.datacenters()
@@ -368,24 +375,27 @@ class GatewayProcess:
             self._renew(now)
 
     def _renew(self, now: float) -> None:
-        """Let the state keep where the other datacenters' servers are, so that they are found after
-        a restart. A group that was founded anew (`coordctl operator recover`) has another id."""
+        """Persist the addresses of remote servers in the state, so that they survive a restart. A
+        Raft group that was bootstrapped again (`coordctl operator recover`) has a new ID."""
         groups = {row.name for row in self._node.machine.groups()}
         for name, (row, known) in self._joined.items():
             line = self._lines.get(name)
             if line is None or not line.servers:
                 continue
-            found = line.cluster_id or row.cluster_id
-            if not line.up and found == row.cluster_id:
+            cluster_id = line.cluster_id or row.cluster_id
+            if not line.up and cluster_id == row.cluster_id:
                 continue  # it has told this state since where it is (`RenewDatacenter`)
-            if (line.servers, found) != (known.servers, row.cluster_id) and (found == row.cluster_id or name in groups):
+            if (line.servers, cluster_id) != (known.servers, row.cluster_id) and (
+                cluster_id == row.cluster_id or name in groups
+            ):
                 self._renewed_at = now
-                renewed = RenewDatacenter(name, found, line.servers)
+                renewed = RenewDatacenter(name, cluster_id, line.servers)
                 with suppress(RequestError):  # the next round tries again
                     self._propose(renewed, Waiter(b"", 0, now + _RENEW_SECONDS, then=lambda body: None), now)
 
     def _own(self, number: int, raw: msgspec.Raw, now: float) -> None:
-        """Answer the gateway itself, which may read the state and propose `PROPOSED`."""
+        """Handle a request from the gateway itself, which may read the state and propose
+        `PROPOSED`."""
 
         def answer(body: ReplyBody) -> None:
             if self._pipe is not None:
@@ -415,6 +425,6 @@ class GatewayProcess:
 
 
 def start_process(directory: Path) -> tuple[Pipe, Process]:
-    """Start the gateway, which ends with this process. Raises: OSError."""
+    """Start the gateway, which exits when this process does. Raises: OSError."""
     end, process = start_child("coordd.gateway.main", str(directory / "elsewhere.cache"))
     return Pipe(end), process

@@ -1,7 +1,7 @@
-"""Run a group's server: `python -m coordd.server.group_main DESCRIPTOR --config FILE`.
+"""Run a Raft group's server: `python -m coordd.server.group_main DESCRIPTOR --config FILE`.
 
-The descriptor is one end of a pipe to the server beside it, which says what tokens may do. When
-that has ended, this server hands leadership over and ends.
+The descriptor is a pipe to the parent server, which resolves tokens. When the parent exits, this
+server transfers leadership and exits too.
 """
 
 import os
@@ -20,11 +20,11 @@ if TYPE_CHECKING:
     from coordd.server.daemon import Daemon
 
 GRACE_SECONDS = 5.0
-"""A server that hangs ends so much later than its parent."""
+"""How long after its parent's exit a hung server is terminated."""
 
 
 class _Lifeline:
-    """Ends this process after its parent."""
+    """Stops this process when its parent exits."""
 
     def __init__(self, end: int) -> None:
         self.pipe = Pipe(socket.socket(fileno=end))

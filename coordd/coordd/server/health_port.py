@@ -1,11 +1,11 @@
-"""A small HTTP port that tells Kubernetes, load balancers or `curl` whether this server is well.
+"""A small HTTP listener for liveness and readiness probes (Kubernetes, load balancers, `curl`).
 
     GET /alive    200 while the server's loop runs
-    GET /ready    200 once the server votes, or has caught up as a standby; before that 503 and the reason
+    GET /ready    200 once the server votes, or has caught up as a standby; until then 503 and the reason
 
-It is open only with `health_address`. Anybody who reaches it may ask, so the answers are fixed
-sentences without names, addresses or counts. A new connection replaces the oldest of 32. So silent
-clients can't keep out the probe that decides whether the server is restarted.
+The port is open only if `health_address` is set. It is unauthenticated, so responses are fixed
+sentences without names, addresses or counts. With 32 connections open, a new one evicts the oldest,
+so idle clients can't block the probe that decides whether the server is restarted.
 """
 
 import errno
@@ -19,7 +19,7 @@ from coordd.server.consensus.role import Role
 from coordd.settings.formats import split_address
 
 CURRENT_SECONDS = 5.0
-"""Greatest age of a state that counts as caught up. Subscribers leave a server after the same time."""
+"""Maximum age of a state that counts as caught up. Subscribers leave a server at the same age."""
 _CONNECTIONS = 32
 _BACKLOG = 128
 """Connections that the kernel holds while the loop is busy or has not started yet."""
@@ -28,7 +28,8 @@ _PATIENCE_SECONDS = 2.0
 
 
 def find_obstacle(node: Role, now: float) -> str:
-    """Return why this server is not ready, or "". In a rolling restart the next may stop then."""
+    """Return why this server is not ready, or "" if a rolling restart may proceed to the next
+    server."""
     replica = node.raft.replica
     configuration = node.configuration
     if configuration is None:

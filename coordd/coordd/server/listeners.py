@@ -1,4 +1,4 @@
-"""The ports at which a server listens."""
+"""A server's listening sockets."""
 
 from coordd.errors import ConfigError
 from coordd.messages.join import MAX_MEETING_BYTES
@@ -16,16 +16,16 @@ from coordd.transport.security import ClusterSecret, Gate, KeyPair, read_cluster
 
 
 class Listeners:
-    """All listening sockets of one server. They are open from the constructor until `close`.
-    Raises: ConfigError, InUseError, TransportError. None of the sockets stays open then."""
+    """All listening sockets of one server, open from construction until `close`. Raises:
+    ConfigError, InUseError, TransportError; no socket stays open after an error."""
 
     def __init__(self, settings: ServerSettings, pair: KeyPair, log: Log) -> None:
         self.secret = cluster_secret(settings)
         if settings.secret_file and (fault := exposure(settings.secret_file)):
             log.warning(fault)
         self.tells_refused = self.secret is None
-        """Whether refused keys are logged: not yet while servers with a secret found a cluster,
-        because some know its members earlier than others, and refuse them for a moment."""
+        """Whether rejected keys are logged. Off while servers with a shared secret bootstrap: they
+        learn the membership at different times, and briefly reject each other."""
         self.context = open_context(threads=2)
         self._log = log
         self._opened: list[PeerSockets | ClientSocket | Gate | HealthPort] = []
@@ -66,7 +66,7 @@ class Listeners:
 
 
 def cluster_secret(settings: ServerSettings) -> ClusterSecret | None:
-    """Return the secret that the servers share, or None. Raises: ConfigError."""
+    """Return the cluster's shared secret, or None. Raises: ConfigError."""
     if settings.secret_file is not None:
         return read_cluster_secret(settings.secret_file)
     try:

@@ -1,11 +1,11 @@
 """The command `coordd --config FILE`: run one server.
 
-Exit codes: 0 success, 2 wrong configuration, 3 storage damaged or failed, 4 address or data folder
-in use, 5 the data need a newer version.
+Exit codes: 0 success, 2 invalid configuration, 3 storage damaged or failed, 4 address or data
+directory in use, 5 the data requires a newer version.
 
-SIGTERM and SIGINT hand leadership over and end the process within three seconds; a second signal
-ends it at once. SIGHUP reads the configuration file again. Environment variables such as
-COORDD_RAFT_ADDRESS take precedence over it (`coordd.settings.environment`).
+On SIGTERM or SIGINT the server transfers leadership and exits within three seconds; a second signal
+makes it exit immediately. SIGHUP reloads the configuration file. Environment variables such as
+COORDD_RAFT_ADDRESS override the file (`coordd.settings.environment`).
 """
 
 import argparse
@@ -35,19 +35,19 @@ if TYPE_CHECKING:
     from coordd.transport.pipe import Pipe
 
 _EXAMPLE_KEY = "replace-by-"
-"""How the public keys in configs/server.toml begin."""
+"""Prefix of the placeholder public keys in configs/server.toml."""
 _SWITCH_SECONDS = 0.0005
-"""How long a helper thread may hold the interpreter while the loop waits for it."""
+"""How long a helper thread may hold the GIL while the loop waits for it."""
 
 
 def main() -> None:
-    """Run the `coordd` script and end the process."""
+    """Run the `coordd` script and exit."""
     end_with(lambda: run(sys.argv[1:]))
 
 
 def end_with(run: Callable[[], int]) -> None:
-    """End the process with the exit code that `run` returns, by `os._exit`: a normal exit would
-    wait for the helper thread, which may be copying a large state for minutes."""
+    """Exit with the code that `run` returns. Uses `os._exit`, because a normal exit would wait for
+    the helper thread, which may be copying a large state for minutes."""
     begin(signal.SIGHUP)  # before the server's modules are loaded, which takes long enough for a log to be rotated
     log_stream = write_in_background()
     try:
@@ -157,7 +157,7 @@ def _check(settings: ServerSettings, doubts: list[str], *, with_files: bool) -> 
 
 
 def _faults(settings: ServerSettings, with_files: bool) -> Iterator[str]:
-    """Yield everything that is wrong with the settings, and with the files that they name."""
+    """Yield every problem with the settings and the files that they name."""
     from coordd.processes.audit_file import require_writable
     from coordd.server.listeners import cluster_secret
     from coordd.transport.security import is_there, load_key_file

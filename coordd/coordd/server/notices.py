@@ -1,5 +1,5 @@
-"""Log what an operator has to know or do: how this server gets into a cluster, whom it can't reach
-while there is no leader, which names have no address, and that access control is off."""
+"""Log notices for the operator: how this server can join a cluster, which peers are unreachable
+while there is no leader, which host names don't resolve, and that ACLs are disabled."""
 
 from coordd.processes.log_output import Log
 from coordd.server.consensus.node import Node
@@ -11,18 +11,18 @@ from coordd.server.settings import ServerSettings
 from coordd.types import Configuration, ServerId, server_name
 
 _ANSWER_SECONDS = 3.0
-"""Time after the start in which other servers tell whether there is already a cluster."""
+"""How long after startup peers have to report whether a cluster already exists."""
 _LEADERLESS_SECONDS = 5.0
 """How long this server may lack a leader before it is logged. Most elections take less."""
 _AGAIN_SECONDS = 60.0
 _LOOK_SECONDS = 10.0
-"""How often the names of servers are looked at."""
+"""Interval between checks of the servers' host names."""
 
 
 def tell_changes(
     log: Log, settings: ServerSettings, me: ServerId, public_key: str, configuration: Configuration | None
 ) -> None:
-    """Log at the start which addresses and keys differ from those that the cluster had."""
+    """Log at startup which addresses and keys differ from those in the cluster's configuration."""
     for entry in settings.moved:
         how = "move-peer and change-key" if entry.public_key else "move-peer"
         advice = f"{how}, then remove it from [[moved]]"
@@ -33,7 +33,7 @@ def tell_changes(
 
 
 class Notices:
-    """The notices to the operator of one server."""
+    """Logs one server's operator notices."""
 
     def __init__(self, node: Node, deps: Deps, operator: Operator) -> None:
         self._node = node
@@ -70,8 +70,8 @@ class Notices:
             self._tell_unreached([member.id for member in configuration.members])
 
     def _tell_access(self) -> None:
-        """Log a warning when access control is off. It waits until the state is up to date, because
-        that of a new server is empty."""
+        """Warn if ACLs are disabled. Waits until the state has caught up, because a new server's
+        state is empty."""
         replica = self._node.raft.replica
         if replica.leader is None or self._node.machine.applied < max(1, replica.log.commit):
             return
@@ -89,7 +89,7 @@ class Notices:
                 self._log.warning(text, advice="give the name an address, or use `coordctl operator raft move-peer`")
 
     def _tell_next_step(self, waited: float) -> None:
-        """Log what the operator has to do, once, and again when that changes."""
+        """Log the operator's next step whenever it changes."""
         if not self._operator.knows_cluster and (self._operator.bootstrap_asked or waited < _ANSWER_SECONDS):
             return
         if (text := self._operator.next_step()) != self._next_step:

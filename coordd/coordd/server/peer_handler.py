@@ -1,7 +1,7 @@
-"""The part of a server that talks to other servers.
+"""Handle messages from other servers.
 
-A message counts only if its key belongs to its sender (`links.py`), it is of this cluster, and it
-is meant for the present identity of this server.
+A message is accepted only if its key belongs to its sender (`links.py`), it comes from this
+cluster, and it is addressed to this server's current identity.
 """
 
 from collections.abc import Callable
@@ -28,14 +28,12 @@ from coordd.server.members.identity_check import was_removed
 from coordd.storage.log_store import LogStore
 
 _MESSAGES, _BYTES = 256, 4 * 1024 * 1024
-"""Most messages and bytes that are taken in one turn."""
+"""Maximum messages and bytes read per loop iteration."""
 _FROM_LEADER = (AppendEntries, Heartbeat, InstallSnapshot, SnapshotChunk)
 """Messages that only a leader sends, so a majority has elected their sender."""
 
 
 class PeerHandler:
-    """Everything in one server that talks to other servers."""
-
     def __init__(self, parts: Parts, deps: Deps, store: LogStore, handshake: Handshake, founders: Founders) -> None:
         self._me = deps.me
         self._node = parts.node
@@ -56,8 +54,11 @@ class PeerHandler:
         self._told_removed = False
 
     def take_in(self, clock: Callable[[], float]) -> None:
-        """Handle messages that have arrived. The clock is read afterwards: a promise not to vote
-        would end before the leader expects it if the process was suspended in between (rule 60)."""
+        """Handle received messages.
+
+        The clock is read after receiving them. Otherwise, if the process were suspended in between,
+        leader stickiness would expire earlier than the leader assumes (rule 60).
+        """
         messages = self._links.receive(_MESSAGES, _BYTES)
         now = clock()
         for key, cluster, message in messages:
@@ -104,7 +105,7 @@ class PeerHandler:
         self._log.warning("message of another cluster or life", server=self._roster.name_of(key), cluster=cluster)
 
     def pass_snapshots(self, now: float) -> None:
-        """Continue snapshot transfers, and tell the core how finished ones ended."""
+        """Advance snapshot transfers, and report the outcome of finished ones to the Raft core."""
         self._snapshots.turn(now)
         for outcome in self._snapshots.take_outcomes():
             if isinstance(outcome, SnapshotReceived):
@@ -114,7 +115,7 @@ class PeerHandler:
                 self._node.snapshot_sent(outcome, now)
 
     def tick(self, now: float) -> None:
-        """Do regular work: founding, hellos, connections."""
+        """Run periodic work: bootstrap, handshakes and connections."""
         self._founders.turn(now)
         self._handshake.turn(now)
         self._links.turn(now)

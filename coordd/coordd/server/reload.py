@@ -25,7 +25,7 @@ _USED_AT_ONCE = (
     "servers",
     "moved",
 )
-"""Settings that take effect at once, by name or, with a dot at the end, by table."""
+"""Settings that take effect immediately. A trailing dot selects a whole table."""
 
 
 class Reload:
@@ -39,11 +39,11 @@ class Reload:
         public_key: str,
         manager: ServiceManager,
     ) -> None:
-        """Create it. `public_key` is that of the key pair that the sockets use."""
+        """Initialize. `public_key` belongs to the key pair that the sockets use."""
         self.asked = False
         """Whether a reload is wanted. A signal handler may set this."""
         self._last = deps.settings
-        """The settings as of the last reload, also those that need a restart."""
+        """The settings as of the last reload, including those that need a restart."""
         self._parts = parts
         self._deps = deps
         self._read = read

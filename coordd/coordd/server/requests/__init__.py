@@ -1,6 +1,6 @@
-"""Answer what clients ask of a server.
+"""Client request handling.
 
-`api.py` receives every request and passes it on: writes to `writes.py` and `proposals.py`, reads to
-`reads.py`, subscriptions to `watches.py`, and requests of operators to `operator.py`.
-`client_handler.py` puts these parts together for the daemon.
+`api.py` dispatches every request: writes to `writes.py` and `proposals.py`, reads to `reads.py`,
+subscriptions to `watches.py`, and operator requests to `operator.py`. `client_handler.py` assembles
+these parts for the daemon.
 """

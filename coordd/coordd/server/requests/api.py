@@ -1,10 +1,8 @@
-"""Receive the requests of clients and pass each to the part that answers it.
+"""Decode, authorize and dispatch client requests.
 
-1. `Api.handle` decodes a request, checks its lengths, and computes its deadline from its time budget.
-2. `_handle` checks the permissions of its token in the applied state, and calls the handler for its
-   kind from the table `_handlers`.
-3. If the token is denied, `_answer` has `_handle` called once more as soon as the state is surely new
-   enough to know it.
+1. `Api.handle` decodes a request, checks its lengths, and computes its deadline from its timeout.
+2. `_handle` authorizes the token against the applied state, and calls the handler from `_handlers`.
+3. If the token is denied, `_answer` retries `_handle` once the state is known to be up to date.
 """
 
 from collections.abc import Callable
@@ -60,20 +58,21 @@ _TOO_MANY_VALUES = InvalidError(
     f"the request holds more than {MAX_VALUES} values, which would hold up everybody else: send it in several parts"
 )
 _LARGEST_FOR_A_LEADER = 16 * 1024
-"""Largest request, in bytes, that waits here for the end of an election."""
+"""Maximum size in bytes of a request that is held until an election ends."""
 _CUT_OFF_SECONDS = 5.0
-"""Age of the state from which on subscribers are sent away. `client.core` relies on it."""
+"""State age at which subscribers are redirected to another server. `client.core` relies on this
+value."""
 _WITH_QUERY = (wire.Read, wire.Subscribe)
 _JUDGED = frozenset(
     (*_WITH_QUERY, wire.Write, wire.Unsubscribe, *(kind for kind, needs in OF_REQUESTS.items() if needs is not nothing))
 )
-"""Requests for which a token may lack the rights, and the one that ends them: it must not overtake
+"""Requests that need authorization, plus the request that cancels them, which must not overtake
 them."""
 _FOR_OPERATORS = (*MEMBER_CHANGES, wire.LogRequest, wire.HealthRequest, FollowLog)
 
 
 class Api:
-    """Handles requests of clients. Only one thread may use it."""
+    """Dispatches client requests. Not thread-safe."""
 
     def __init__(
         self,
@@ -123,7 +122,8 @@ class Api:
         invariant(kinds == set(self._handlers) == set(OF_REQUESTS), "every kind of request has a handler and rights")
 
     def handle(self, connection: bytes, frame: bytes, now: float) -> None:
-        """Handle one request. A frame that can't be decoded is of another protocol, and dropped."""
+        """Handle one request. A frame that can't be decoded belongs to another protocol, and is
+        dropped."""
         try:
             if has_too_many_values(frame):
                 self._answers.answer(Waiter(connection, request_id(frame), now), error_body(_TOO_MANY_VALUES))
@@ -147,7 +147,7 @@ class Api:
     def _await_permissions(
         self, told: DelegatedAcl, request: wire.Request, waiter: Waiter, size: int, source: str
     ) -> None:
-        """Handle a request of a group as soon as it is known what the token may do."""
+        """In a Raft group, handle a request once its token's permissions are known."""
 
         def known() -> None:
             self._begin(request, waiter, size, source, told.clock())
@@ -169,7 +169,8 @@ class Api:
             self._answers.answer(waiter, body)
 
     def tell_permissions(self, request: wire.Request, then: Callable[[wire.ReplyBody], None], now: float) -> None:
-        """Answer a group's server on this host, which asks what a token may do, by calling `then`."""
+        """Resolve a token for a Raft group's server on this host, and call `then` with the
+        reply."""
         waiter = Waiter(b"", request.id, now + request.budget_ms / 1000, then=then, token=request.token)
         try:
             body = self._answer(request, waiter, now)
@@ -182,19 +183,21 @@ class Api:
         if self._audit is None:
             return waiter
         try:
-            found = self._authority.find(request.token)
+            identity = self._authority.find(request.token)
         except NoLeaderError:
-            found = None
-        accessor = found[1].accessor if found is not None else "unknown token"
+            identity = None
+        accessor = identity[1].accessor if identity is not None else "unknown token"
         return waiter._replace(audit=self._audit.asked(request, accessor, source))
 
     def _answer(
         self, request: wire.Request, waiter: Waiter, now: float, *, may_wait: bool = False
     ) -> wire.ReplyBody | None:
-        """Return the answer to a request, or None if it follows later. With `may_wait`, a request
-        that needs a leader may wait for the end of an election. A denied one waits until the state
-        surely has all acknowledged writes: its token may have been created a moment ago, and
-        clients take a denial as final."""
+        """Return the reply to a request, or None if it is sent later.
+
+        With `may_wait`, a request that needs a leader may wait for an election to end. A denied
+        request waits until the state has all acknowledged writes: its token may have just been
+        created, and clients treat a denial as final.
+        """
         try:
             return self._handle(request, waiter, now)
         except (NotLeaderError, BusyError):
@@ -241,8 +244,8 @@ class Api:
         return self._reads.ask(waiter, request.token, body, now)
 
     def _subscribe(self, request: wire.Request, body: wire.Subscribe, waiter: Waiter, now: float) -> None:
-        """Begin a subscription. An old state is good enough, but not an empty one: the client would
-        take it that everything was deleted."""
+        """Start a subscription. A stale state is acceptable, but an empty one is not: the client
+        would conclude that everything was deleted."""
         if not self._node.machine.applied:
             raise NoLeaderError("this server has no state yet: subscribe elsewhere")
         self._reads.subscribe(waiter, request.token, body, now)
@@ -270,9 +273,9 @@ class Api:
         read the service."""
         machine = self._node.machine
         accessor, authorizer = self._authority.of(token)
-        asked = asked_remote(body) if body.prepared else None
-        if isinstance(asked, wire.Read) and isinstance(asked.query, ServiceHealth):
-            query = msgspec.structs.replace(asked.query, service=body.service, prepared=body.prepared)
+        remote_query = asked_remote(body) if body.prepared else None
+        if isinstance(remote_query, wire.Read) and isinstance(remote_query.query, ServiceHealth):
+            query = msgspec.structs.replace(remote_query.query, service=body.service, prepared=body.prepared)
             if (choice := machine.failing_over(query, body.datacenter, self._authority.date())) is not None:
                 return choice, machine.rules_of(choice.token)
         authorizer.require("service", body.service, "read")
@@ -287,16 +290,16 @@ class Api:
 
     def _is_operator(self, token: str) -> bool:
         try:
-            found = self._authority.find(token)
+            identity = self._authority.find(token)
         except NoLeaderError:  # a group was not told what it may do
             return False
-        return found is not None and OPERATOR_READ.permission.granted(found[1])
+        return identity is not None and OPERATOR_READ.permission.granted(identity[1])
 
     # --- signs of life ------------------------------------------------------------------------------------------------
 
     def _keepalive(self, request: wire.Request, body: wire.Keepalive, waiter: Waiter, now: float) -> wire.Ok:
-        """Keep a client's registration alive (at the leader), or the subscriptions of its
-        connection. After an error the client subscribes elsewhere."""
+        """Handle a keepalive for a client's registration (on the leader) or its connection's
+        subscriptions. After an error the client resubscribes on another server."""
         alive = self._watches.heard(waiter.connection, now)
         if body.client:
             self._must_lead()
@@ -311,7 +314,7 @@ class Api:
         return wire.Ok()
 
     def _require_contact(self, now: float) -> None:
-        """Raise NoLeaderError if the state here may be old, or is empty."""
+        """Raise NoLeaderError if the local state may be stale, or is empty."""
         age = self._node.age(now)
         if age is None or age > _CUT_OFF_SECONDS:
             raise NoLeaderError(
@@ -321,16 +324,16 @@ class Api:
     def _renew_session(
         self, request: wire.Request, body: wire.RenewSession, waiter: Waiter, now: float
     ) -> wire.ReplyBody | None:
-        """Renew sessions, once it is confirmed that this server still led after the client asked.
-        The next leader gives every session a full TTL from the beginning of its term, and would not
-        know of a later promise."""
+        """Renew sessions, after confirming that this server was still leader when the request
+        arrived. A new leader gives every session a full TTL from the start of its term, and would
+        not know of a later renewal."""
         self._must_lead()
         if len(body.others) > _MAX_RENEWED:
             raise InvalidError(f"at most {_MAX_RENEWED} sessions are renewed together with one")
-        asked = body.session, *body.others
+        sessions = body.session, *body.others
         if body.only_look:
             self._require_seen(request.token, body.session)
-        denied = set(asked) if body.only_look else self._not_renewable(request.token, asked)
+        denied = set(sessions) if body.only_look else self._not_renewable(request.token, sessions)
 
         def renew(session: str, at: float) -> int | None:
             return self._duties.renew(session, at) if session not in denied else None
@@ -338,7 +341,7 @@ class Api:
         def renewed(at: float) -> wire.Renewed:
             self._must_lead()
             ttl_ms = self._duties.left_ms(body.session, at) if body.only_look else renew(body.session, at)
-            lost = self._node.machine.lost_locks(each for each in asked if each not in denied)
+            lost = self._node.machine.lost_locks(each for each in sessions if each not in denied)
             if body.others and not body.only_look:
                 gone = tuple(each for each in body.others if renew(each, at) is None)
                 return wire.Renewed(ttl_ms or 0, gone if ttl_ms else (body.session, *gone), lost)
@@ -351,13 +354,13 @@ class Api:
     def _require_seen(self, token: str, session: str) -> None:
         """Raise NotFoundError if the token may not see this session, or there is none."""
         _, authorizer = self._authority.of(token)
-        found = self._node.machine.query(ListSessions(id=session), authorizer).value
-        if not isinstance(found, Sessions) or not found.sessions:
+        sessions = self._node.machine.query(ListSessions(id=session), authorizer).value
+        if not isinstance(sessions, Sessions) or not sessions.sessions:
             raise NotFoundError(f"session {session} does not exist")
 
     def _not_renewable(self, token: str, sessions: tuple[str, ...]) -> set[str]:
-        """Return the sessions that the token may not renew. Raises: DeniedError if those are all,
-        or if this state may be too old to know."""
+        """Return the sessions that the token may not renew. Raises: DeniedError if it may renew
+        none, or if the local state may be too stale to decide."""
         denied: dict[str, DeniedError] = {}
         for session in sessions:
             try:

@@ -33,7 +33,7 @@ class Audit:
         self._reads = reads
 
     def asked(self, request: wire.Request, accessor: str, source: str) -> Callable[[wire.ReplyBody], None]:
-        """Return a function that logs an answer to this request. It is called with each answer."""
+        """Return a callback that logs each reply to this request."""
 
         def answered(body: wire.ReplyBody) -> None:
             told = outcome(body)

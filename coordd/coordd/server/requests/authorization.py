@@ -1,6 +1,7 @@
-"""Check whether a token may do what a request asks for, according to the applied state.
+"""Authorize requests against the applied state.
 
-The permissions that are needed stand in `state.commands`, `state.queries` and `state.permissions`.
+The required permissions are declared in `state.commands`, `state.queries` and
+`state.access.permissions`.
 """
 
 from collections.abc import Callable
@@ -41,11 +42,11 @@ _OF_FIRST_CLUSTER: frozenset[type] = frozenset(
         acl.AclEnrol,
     )
 )
-"""Commands that make something that a group does not have."""
+"""Commands that create objects which exist only in the root cluster."""
 
 
 class Authority:
-    """Checks tokens in the node's present state, or in a group by what was `told`."""
+    """Resolves tokens in the node's current state or, in a Raft group, through the root cluster."""
 
     def __init__(self, node: Node, told: DelegatedAcl | None, wall: Callable[[], float]) -> None:
         self._node = node
@@ -55,8 +56,9 @@ class Authority:
         """The date at the last call of `has_newly_expired`."""
 
     def date(self) -> int:
-        """Return the Unix nanoseconds that most servers' clocks show. A token is refused from its
-        expiry on by this date. The leader deletes it later, once it trusts the clocks."""
+        """Return the time on the majority of the servers' clocks, in Unix nanoseconds. Tokens
+        expire by this time. The leader deletes an expired token later, once it trusts the
+        clocks."""
         return int((self._wall() - self._node.observed.clock_ahead_seconds) * 1e9)
 
     def has_newly_expired(self) -> bool:
@@ -65,22 +67,24 @@ class Authority:
         return self._node.machine.has_token_expiring(since, self._checked_until)
 
     def find(self, token: str) -> tuple[str, Authorizer] | None:
-        """Return the accessor and the authorizer of a token, or None if it is unknown or has expired.
-        Raises: NoLeaderError in a group that was not told them."""
+        """Return a token's accessor and authorizer, or None if it is unknown or expired. Raises:
+        NoLeaderError in a Raft group that has not resolved the token."""
         if self.told is not None:
             return self.told.of(token)
         machine = self._node.machine
-        found = machine.authorizer(token)
-        return None if found is not None and found[0] and machine.has_expired(found[0], self.date()) else found
+        identity = machine.authorizer(token)
+        return (
+            None if identity is not None and identity[0] and machine.has_expired(identity[0], self.date()) else identity
+        )
 
     def of(self, token: str) -> tuple[str, Authorizer]:
         """Return the accessor and the authorizer of a token. Raises: DeniedError if there is no
         such token, NoLeaderError if there is no state to look it up in."""
         self.require_state()
-        found = self.find(token)
-        if found is None:
+        identity = self.find(token)
+        if identity is None:
             raise DeniedError("ACL token not found: it is unknown here, or was deleted")
-        return found
+        return identity
 
     def require_state(self) -> None:
         """Raise NoLeaderError if there is no state in which a token could be looked up."""
@@ -88,19 +92,20 @@ class Authority:
             raise NoLeaderError("this server's state was found damaged and is being replaced: ask another server")
 
     def standing(self, token: str) -> Standing:
-        """Return how far the token is trusted, for its share of limited resources. Without ACLs
-        that is "management" for all."""
+        """Return the token's trust level, which determines its quotas. Without ACLs it is always
+        "management"."""
         try:
-            found = self.find(token)
+            identity = self.find(token)
         except NoLeaderError:
             return "stranger"
-        if found is not None and found[1].unrestricted:
+        if identity is not None and identity[1].unrestricted:
             return "management"
-        return "known" if found is not None and found[0] else "stranger"
+        return "known" if identity is not None and identity[0] else "stranger"
 
     def require(self, token: str, item: Command | Query | Body) -> tuple[str, Authorizer]:
-        """Check that a token may do this, and return its accessor and authorizer. Raises:
-        DeniedError; in a group also MovedError, if it is for the first cluster, and BusyError."""
+        """Authorize a request, and return the token's accessor and authorizer. Raises: DeniedError;
+        in a Raft group also BusyError, and MovedError if the request belongs to the root
+        cluster."""
         if self.told is not None:
             if not self._node.machine.has_datacenters:
                 raise BusyError("this group is being founded: try again")

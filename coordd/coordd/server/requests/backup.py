@@ -1,8 +1,8 @@
-"""Send the state for a backup archive, one portion per request.
+"""Stream the state for a backup archive, one chunk per request.
 
-While a state is being read, neither SQLite's write-ahead log nor coordd's own log can be shortened.
-So only a few are read at once, and a read is ended if its client is silent, if it takes too long,
-or if too much was written meanwhile.
+An open read blocks both SQLite's WAL checkpoint and Raft log compaction. So only a few reads run at
+once, and a read is aborted if its client is idle, if it takes too long, or if too much is written
+meanwhile.
 """
 
 import uuid
@@ -27,27 +27,27 @@ class _Save:
     path: Path
     began: float
     wal: int
-    """Size of the state's write-ahead log at the beginning."""
+    """Size of the state's write-ahead log when the read started."""
     heard: float
     number: int = 0
     last: bytes = b""
-    """The last portion. It is kept because the answer with it may have been lost."""
+    """The last chunk, kept for a retry in case the reply was lost."""
 
 
 class Saving:
-    """The archives that clients are reading from one server."""
+    """The backups that clients are streaming from one server."""
 
     def __init__(self, node: Node, directory: Path, cluster: str) -> None:
-        """`directory` is the folder with the state files."""
+        """Initialize. `directory` holds the state files."""
         self._node = node
         self._directory = directory
         self._cluster = cluster
         self._saves: dict[str, _Save] = {}
 
     def begin(self, now: float, *, lag: int = 0, whole: bool = False, stale: bool = False) -> StatePortion:
-        """Return the first portion of the present state. For `lag` see `LeaderDuties.clock_lag`.
-        With `stale`, the last applied entries may be missing if the disk is full. Raises:
-        BusyError, DamagedError, StorageError."""
+        """Return the first chunk of the current state. For `lag` see `LeaderDuties.clock_lag`. With
+        `stale`, the last applied entries may be missing if the disk is full. Raises: BusyError,
+        DamagedError, StorageError."""
         if len(self._saves) >= MOST:
             raise BusyError("the state is being saved already: try again when that is over")
         if not self._node.commit_state(now) and not stale:
@@ -61,7 +61,7 @@ class Saving:
         return self._chunk(name, save)
 
     def go_on(self, request: SaveRequest, now: float) -> StatePortion:
-        """Return the next portion, or the last one again. Raises: NotFoundError, DamagedError,
+        """Return the next chunk, or repeat the last one. Raises: NotFoundError, DamagedError,
         StorageError."""
         save = self._saves.get(request.save)
         if save is None or request.number not in (save.number, save.number + 1):
@@ -77,7 +77,7 @@ class Saving:
         return StatePortion(name, save.last, save.export.info, save.export.other, cluster_id)
 
     def tick(self, now: float) -> None:
-        """End reads that are idle or take too long."""
+        """Abort reads that are idle or take too long."""
         for name, save in list(self._saves.items()):
             grown = wal_bytes(save.path) - save.wal
             idle = 1.0 if not save.last else IDLE_SECONDS

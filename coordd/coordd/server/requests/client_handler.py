@@ -37,15 +37,17 @@ from coordd.types import Index
 P = ParamSpec("P")
 
 _MESSAGES, _BYTES = 256, 1024 * 1024
-"""Most messages and bytes that are taken in one turn. Fewer are taken if the time slice ends first."""
+"""Maximum messages and bytes read per loop iteration. Fewer are read if the time slice ends
+first."""
 _HOLD_UP_SECONDS = 1.0
-"""How long requests wait at their connections while nothing is committed. Then reads are answered
-again, and further writes refused."""
+"""How long backpressure leaves requests unread while nothing commits. After that, reads are served
+again and new writes are rejected."""
 
 _SHOWN_FIRST = 8
-"""How many watches may hear of a change before its writer is answered."""
+"""Maximum number of watches that are notified of a change before its writer gets the reply."""
 _ANSWERED_FIRST = 20
-"""For how many times as long as that took are writers answered first, if it took longer than a slice."""
+"""If notifying watches first took longer than a time slice, writers get their replies first for
+this multiple of that time."""
 _LOOK_SECONDS, _LOOKS_A_TICK = 2.0, 256
 
 
@@ -91,7 +93,7 @@ class ClientAnswers:
 
 
 class ClientHandler:
-    """Everything in one server that serves clients."""
+    """Owns and drives the components that serve clients."""
 
     def __init__(
         self,
@@ -109,7 +111,7 @@ class ClientHandler:
         self._wall = deps.wall
         self._was_leading = self._was_led = False
         self._moved_on: tuple[Index, float] = 0, float("-inf")
-        """The applied index, and the last time at which it rose or there was room for more writes."""
+        """The applied index, and the last time it advanced or the write queue had capacity."""
         self._stuck = False
         self.awake = True
         """Whether something has happened since the last `publish` that may concern waiting clients
@@ -117,7 +119,7 @@ class ClientHandler:
         self._answered_first_until = 0.0
         self._changes: set[Topic] = set()
         self._looked_for: list[bytes] = []
-        """Connections that may be lost. The last ones were chosen at `_looked_at`."""
+        """Connections to check for disconnection. The last batch was selected at `_looked_at`."""
         self._looked_at = 0.0
         limits = deps.settings.limits
         self.proposals = Proposals(deps.answers, limits.pending_writes)
@@ -140,15 +142,15 @@ class ClientHandler:
 
     @property
     def full(self) -> bool:
-        """Return whether requests are left in their connections, because too many writes wait for
-        their commit. If nothing is committed for a while, this is false again, and only writes are
-        refused."""
+        """Return whether backpressure applies: requests stay unread because too many writes await
+        commit. If nothing commits for a while, this becomes false again and only writes are
+        rejected."""
         return len(self.proposals) >= self.proposals.limit and not self._stuck
 
     def take_in(self, clock: Callable[[], float]) -> None:
-        """Handle requests that have arrived, propose their writes together, and begin their reads.
-        The clock is read anew for each: a lease that was valid before a request came proves nothing
-        for it (rule 60)."""
+        """Handle received requests, propose their writes as one batch, and start their reads. The
+        clock is read for each request: a lease that was valid before the request arrived proves
+        nothing (rule 60)."""
         if self.full:
             return
         now = clock()
@@ -175,10 +177,13 @@ class ClientHandler:
         self.reads.told(ready)
 
     def applied(self, batch: AppliedBatch, clock: Callable[[], float]) -> None:
-        """Answer the writes whose entries were just applied. If few watches wait for the changes,
-        they are shown them before that. A client that follows a key then hears of its own write
-        before the reply, as with etcd. Kubernetes' API server would otherwise work with what it has
-        cached, and have its next write refused. Large results must not hold up each writer, though."""
+        """Reply to the writes whose entries were just applied.
+
+        If only a few watches are affected, they are notified first. As with etcd, a client that
+        watches a key then sees its own write before the reply. Otherwise Kubernetes' API server
+        would use its stale cache, and its next write would be rejected. Large watch results must
+        not delay every writer, though.
+        """
         self.awake = True
         self._changes |= self._node.machine.changes
         self.watches.changed(self._node.machine.changes)
@@ -202,7 +207,7 @@ class ClientHandler:
             self._propose(clock())
 
     def tick(self, now: float) -> None:
-        """Do regular work, and end waits that have taken too long."""
+        """Run periodic work, and time out waiting requests."""
         self.awake = True
         applied = self._node.machine.applied
         if applied != self._moved_on[0] or len(self.proposals) < self.proposals.limit:
@@ -220,7 +225,7 @@ class ClientHandler:
             self.watches.show_again(connection)
 
     def _look_for_clients(self, now: float) -> None:
-        """Forget what clients wait for that are gone. They are looked at in turn, some at a time."""
+        """Drop the pending requests of disconnected clients. Connections are checked in batches."""
         if not self._looked_for and now - self._looked_at >= _LOOK_SECONDS:
             self._looked_at = now
             self._looked_for = [*self.watches.in_doubt(now).union(self.gateway.waiting.connections)]
@@ -231,8 +236,8 @@ class ClientHandler:
                 self.gateway.gone(connection)
 
     def leadership_changed(self) -> None:
-        """Tell waiting clients that this server has stopped leading, or has lost its leader. The
-        node calls this in the middle of a step."""
+        """Notify waiting clients that this server has stepped down or lost its leader. The node
+        calls this in the middle of a step."""
         self.awake = True
         leading, led = self._node.leading, self._node.raft.replica.leader is not None
         if self._was_leading and not leading:
@@ -250,8 +255,8 @@ class ClientHandler:
         self._changes.clear()
 
     def _attempt(self, duty: Callable[P, None], *given: P.args, **named: P.kwargs) -> None:
-        """Run a duty of the leader and catch its exceptions. Data that a client wrote must not end
-        one leader after the other."""
+        """Run a leader duty and catch its exceptions, so that data written by a client can't crash
+        one leader after another."""
         try:
             duty(*given, **named)
         except Exception as error:

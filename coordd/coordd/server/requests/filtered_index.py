@@ -1,9 +1,9 @@
-"""Compute the index of an answer for tokens that may not see everything.
+"""Compute the index of a result that ACLs have filtered.
 
-The index of a topic would reveal changes that the token may not see. So such an answer gets the
-last applied index at the time when this server first produced it with this content. Two servers may
-give different indexes for it. But none is lower than that of the change itself, so a client can
-continue at another server.
+A topic's index would reveal changes that the token may not see. So a filtered result gets the
+applied index at which this server first produced that content. Two servers may report different
+indexes for it, but never one below the index of the change itself, so a client can continue on
+another server.
 """
 
 from collections import OrderedDict
@@ -17,11 +17,12 @@ from coordd.types import Index
 
 _encode = msgspec.msgpack.Encoder().encode
 _MAX_ANSWERS = 16_384
-"""Number of remembered answers. A client that waits for a forgotten one gets it unchanged."""
+"""Number of cached results. A client that blocks on an evicted result receives it again,
+unchanged."""
 
 
 class RestrictedIndexes:
-    """The remembered queries and answers of one server, as hashes, so that their size is fixed."""
+    """One server's cache of queries and results, stored as fixed-size hashes."""
 
     def __init__(self) -> None:
         self._seen: OrderedDict[bytes, tuple[bytes, Index]] = OrderedDict()

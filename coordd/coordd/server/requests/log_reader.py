@@ -1,7 +1,8 @@
-"""Read the log on disk for operators and for clusters that follow this one, and find the age of its
-oldest entry: a follower may be away for that long without needing a snapshot afterwards (rule 83).
+"""Read the on-disk log for operators and for clusters that follow this one.
 
-Reads go through the queue of the log writer and come back as completions, so nothing blocks.
+Also tracks the age of the oldest entry, which is how long a follower can be offline without needing
+a snapshot (rule 83). Reads are queued to the log writer and complete asynchronously, so nothing
+blocks.
 """
 
 from msgspec.structs import replace
@@ -21,7 +22,7 @@ from coordd.types import Index, LogSlice, ServerId
 _MAX_ENTRIES = 1000
 _MAX_BYTES = 1024 * 1024
 _OPERATOR, _FOLLOWER, _OLDEST = ServerId("log"), ServerId("follower"), ServerId("oldest")
-"""For whom a read of the log was made, in place of a server's name."""
+"""Requester tags for log reads, used in place of a server name."""
 _OLDEST_BYTES = 64 * 1024
 _LOOK_SECONDS = 1.0
 
@@ -36,8 +37,8 @@ class LogReader:
         self._duties = duties
         self._number = 0
         self._waiting: dict[int, tuple[Waiter, int, LogPiece | None]] = {}
-        """For each unfinished read: who asked, the most entries to return, and for a follower of
-        the log the reply that lacks its entries."""
+        """For each pending read: the requester, the maximum number of entries, and for a log
+        follower the reply to fill in."""
         self._look_at = 0.0
         self._looked_behind: Index | None = None
         self._written_at: float | None = None
@@ -60,8 +61,8 @@ class LogReader:
         self._submit(ReadLog(_OPERATOR, self._number, max(first, log.base_index + 1), _MAX_BYTES))
 
     def follow(self, request: FollowLog, waiter: Waiter, cluster: str) -> None:
-        """Send the applied entries behind `request.after`. This server must lead. Raises:
-        NotFoundError, ConflictError."""
+        """Send the applied entries after `request.after`. Leader only. Raises: NotFoundError,
+        ConflictError."""
         log, applied = self._node.raft.replica.log, self._node.machine.applied
         if request.after < log.base_index:
             raise NotFoundError(f"the log begins behind entry {log.base_index}")
@@ -96,7 +97,7 @@ class LogReader:
         return True
 
     def turn(self, now: float) -> None:
-        """Answer requests that have waited too long, and look for the oldest entry."""
+        """Time out pending requests, and look up the oldest entry."""
         for number, (waiter, _, _) in list(self._waiting.items()):
             if waiter.deadline <= now:
                 del self._waiting[number]

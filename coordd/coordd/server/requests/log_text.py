@@ -1,4 +1,4 @@
-"""Describe log entries for people. Secrets and long values are left out."""
+"""Format log entries for display, omitting secrets and long values."""
 
 from coordd.errors import InvariantError
 from coordd.messages.client import LogRecord

@@ -1,4 +1,4 @@
-"""Log in with a JSON Web Token: create a token of the cluster, as binding rules say."""
+"""Log in with a JSON Web Token: create an ACL token according to the binding rules."""
 
 from coordd.access.authorizer import ALLOW_ALL
 from coordd.access.logins import bound, identity_of
@@ -33,14 +33,16 @@ def login_command(machine: Machine, login: Login, date: int) -> AclSetToken:
     _require_new(machine, login)
     rules = machine.query(ListBindingRules(), ALLOW_ALL).value
     own = [one for one in rules.rules if one.method == method.name] if isinstance(rules, BindingRules) else []
-    given = bound(own, who, login.datacenter)
+    bindings = bound(own, who, login.datacenter)
     policies = machine.query(ListPolicies(), ALLOW_ALL).value
     roles = machine.query(ListRoles(), ALLOW_ALL).value
     known = {one.name for one in policies.policies} if isinstance(policies, Policies) else set()
     ids = {one.name: one.id for one in roles.roles} if isinstance(roles, Roles) else {}
-    bound_roles = tuple(ids[name] for name in given.roles if name in ids)
-    grants = type(given.grants)(
-        tuple(name for name in given.grants.policies if name in known), given.grants.services, given.grants.nodes
+    bound_roles = tuple(ids[name] for name in bindings.roles if name in ids)
+    grants = type(bindings.grants)(
+        tuple(name for name in bindings.grants.policies if name in known),
+        bindings.grants.services,
+        bindings.grants.nodes,
     )
     if not (grants.policies or grants.services or grants.nodes or bound_roles):
         raise DeniedError("permission denied: no binding rule gives this login anything")
@@ -66,7 +68,7 @@ def _require_new(machine: Machine, login: Login) -> None:
 
 
 def _method(machine: Machine, name: str) -> AuthMethodInfo:
-    found = machine.query(ListAuthMethods(name), ALLOW_ALL).value if name else None
-    if not isinstance(found, AuthMethods) or not found.methods:
+    methods = machine.query(ListAuthMethods(name), ALLOW_ALL).value if name else None
+    if not isinstance(methods, AuthMethods) or not methods.methods:
         raise DeniedError("ACL token not found: there is no such auth method")
-    return found.methods[0]
+    return methods.methods[0]

@@ -1,5 +1,9 @@
-"""Asks a datacenter whether its keys can be copied, before `FollowKeys` closes them here: otherwise
-nobody could write keys that both sides follow, or that this one may not read there."""
+"""Check that a remote datacenter's keys can be mirrored before `FollowKeys` makes them read-only
+here.
+
+Without the check, keys would become unwritable if both sides mirror each other, or if this cluster
+may not read the source.
+"""
 
 from collections.abc import Callable
 
@@ -22,14 +26,15 @@ from coordd.messages.mirror import CopiedTo, FollowKeys, ReadCopy
 
 Reply = ReplyBody | msgspec.Raw
 Ask = Callable[[str, Read, Callable[[Reply], None]], None]
-"""Asks a datacenter with the token of this cluster. Raises: RequestError."""
+"""Sends a request to a remote datacenter with this cluster's token. Raises: RequestError."""
 
 _FOR_NOW = frozenset(one.code for one in (BusyError, NoLeaderError, NotLeaderError, TimedOutError))
 _CUT = frozenset(one.code for one in (NoPathError, OutcomeUnknownError))
 
 
 def ask_source(command: FollowKeys, ask: Ask, told: Callable[[RequestError | None], None]) -> None:
-    """Ask for the first part of the copy, and tell why there will be none, or None. Raises: RequestError."""
+    """Request the mirror's first chunk, and call back with the error that prevents mirroring, or
+    None. Raises: RequestError."""
     question = Read(ReadCopy(command.prefix, CopiedTo()))
     ask(command.source, question, lambda reply: told(_fault(command.source, reply)))
 

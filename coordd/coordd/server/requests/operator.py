@@ -1,14 +1,13 @@
-"""Handle an operator's requests: found the cluster, change its members, transfer leadership, and read
-the log.
+"""Handle operator requests: bootstrap, membership changes, leadership transfer and log reads.
 
-The operator gets the answer after the last of several steps. For `add-peer`, for example:
+The reply is sent after the last of several steps. For `add-peer`, for example:
 
-1. `_add` checks the request and lets the new server connect.
-2. Once that server has said hello, `_go_on_adding` proposes the new configuration.
-3. Once this is committed, `turn` sends the answer.
+  1. `_add` validates the request and allows the new server to connect.
+  2. After that server's handshake, `_go_on_adding` proposes the new configuration.
+  3. Once the configuration is committed, `turn` sends the reply.
 
-Each wait ends at the request's deadline. A change of members also ends when this server stops
-leading. The answer is then *outcome unknown*, unless nothing was proposed yet.
+Every wait ends at the request's deadline. A membership change also fails when this server steps
+down. The reply is then *outcome unknown*, unless nothing was proposed yet.
 """
 
 import math
@@ -52,9 +51,9 @@ from coordd.types import Configuration, Member, ServerId, server_name
 
 _MAX_WAITING = 64
 _ANSWER_SECONDS = 5.0
-"""Time in which the leader tells a server why it is not admitted."""
+"""How long a server waits for the leader to report why it is not admitted."""
 _ADMISSION_SECONDS = 10.0
-"""Time in which a server that the leader admits by itself must say hello."""
+"""Handshake timeout for a server that the leader admits automatically."""
 
 
 @dataclass(slots=True)
@@ -63,7 +62,7 @@ class _Adding:
     contact: Contact
     request: wire.AddServerRequest
     by_itself: bool = False
-    """Whether the leader itself admits the server, not an operator."""
+    """Whether the leader admits the server automatically, without an operator."""
 
 
 @dataclass(slots=True)
@@ -74,17 +73,17 @@ class _Until:
     done: Callable[[], bool]
     answer: Callable[[], wire.ReplyBody]
     lost: Callable[[], bool] = lambda: False
-    """Returns whether it can no longer be found out if the change was made."""
+    """Returns whether the outcome of the change can no longer be determined."""
 
 
 class Operator:
-    """Handles operators' requests, and makes the changes of members that the leader decides."""
+    """Handles operator requests, and carries out the leader's automatic membership changes."""
 
     def __init__(self, node: Node, deps: Deps, levels: Levels, log: LogReader) -> None:
         self._refusal: str | None = None
         """Why the leader does not admit this server, "" if it has not answered in time, or None."""
         self._asked_at = math.inf
-        """When this server found the cluster and asked to be admitted."""
+        """When this server discovered the cluster and requested admission."""
         self._node = node
         self._deps = deps
         self._answers = deps.answers
@@ -100,7 +99,7 @@ class Operator:
         self._until: list[_Until] = []
         self.bootstrap_asked = deps.settings.bootstrap
         self.awaited: Callable[[], list[str]] = list
-        """Returns the names of the servers that must say hello before the cluster can be founded."""
+        """Returns the names of the servers whose handshakes bootstrap is waiting for."""
         self._founders: list[Waiter] = []
 
     # --- requests -----------------------------------------------------------------------------------------------------
@@ -154,7 +153,7 @@ class Operator:
         return bool(self._links.cluster_id or self._roster.vouched)
 
     def refused(self, reason: str) -> None:
-        """Note why the cluster does not admit this server. It is logged if this was a member."""
+        """Record why the cluster rejects this server, and log it if this server was a member."""
         if self._node.configuration is not None and reason != self._refusal:
             self._node.on_fact(LogEvent("server not admitted", {"reason": reason}))
         self._refusal = reason
@@ -178,7 +177,7 @@ class Operator:
         self._founders = []
 
     def must_lead(self) -> None:
-        """Check that this server leads and is ready. Raises: NotLeaderError, BusyError."""
+        """Require that this server is a ready leader. Raises: NotLeaderError, BusyError."""
         if not self._node.leading:
             raise NotLeaderError("this server does not lead", self.overview.leader_address())
         if not self._node.ready:
@@ -274,8 +273,8 @@ class Operator:
         index = replica.configuration_index
 
         def known() -> bool:
-            """Return whether the server itself has the committed entry, unless it is down: it asks
-            the cluster when it starts."""
+            """Return whether the affected server has the committed entry or is down. A server that
+            is down queries the cluster when it starts."""
             peer = replica.leading.peers.get(server) if replica.leading else None
             told = server == replica.me or (peer is not None and peer.match >= index) or self._health.is_down(server)
             return replica.log.commit >= index and told
@@ -382,7 +381,8 @@ class Operator:
         self._log.turn(now)
 
     def _change_by_itself(self, now: float) -> None:
-        """Make the next change of members that is due. The next turn repeats what was refused."""
+        """Make the next automatic membership change. A rejected change is retried in the next
+        iteration."""
         members = self._node.members if self._node.ready else ()
         if (change := key_rotation.completed(members, self._key_in_use)) is not None:
             if isinstance(self._node.change(ChangeRequested(change), now), Accepted):
@@ -429,8 +429,8 @@ class Operator:
         return self._roster.key_in_use() if own else self._levels.key_in_use(member)
 
     def _go_on_adding(self, adding: _Adding, now: float) -> bool:
-        """Propose the new server's configuration once it has said hello. Returns whether this step
-        is finished. Raises: RequestError."""
+        """Propose the new server's configuration after its handshake. Returns whether this step is
+        finished. Raises: RequestError."""
         self.must_lead()
         if adding.waiter.deadline <= now:
             fault = self._resolver.fault(adding.contact.raft_address)
@@ -470,7 +470,7 @@ class Operator:
         return True
 
     def _lost(self) -> Callable[[], bool]:
-        """Return a function that tells whether the present term of leadership is over."""
+        """Return a predicate that is true once the current leadership has ended."""
         replica = self._node.raft.replica
         term = replica.term
         return lambda: replica.leading is None or replica.term != term

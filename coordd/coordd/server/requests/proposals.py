@@ -1,16 +1,15 @@
-"""Clients' writes from their proposal to their answer.
+"""Track client writes from proposal to reply.
 
-All writes that arrive in one turn of the loop are proposed together. Each waits under the index and
-term of its log entry. Say a write waits under index 812 and term 7. When entry 812 is applied under
-term 7, its result is the answer. Under term 8, another leader's entry has taken the place, and the
-write certainly had no effect.
+All writes that arrive in one loop iteration are proposed as a batch. Each waits under the index and
+term of its log entry. Say a write waits under index 812 and term 7. If entry 812 is applied with
+term 7, its result is the reply. If it has term 8, another leader has overwritten the entry, and the
+write definitely had no effect.
 
-A leader that steps down answers *outcome unknown* at once (rule 44). A registered client then
-repeats the write at the next leader, with the same number.
+A leader that steps down immediately replies *outcome unknown* (rule 44). A registered client then
+retries on the next leader with the same sequence number.
 
-Some writes need other commands to be applied first. These are proposed one by one, each after the
-previous one was applied. So a read that waits for committed entries waits for one of them, not for
-all.
+Some writes need other commands to be applied first. These are proposed one at a time, each after
+the previous one is applied, so a read that waits for committed entries waits for only one of them.
 """
 
 import math
@@ -45,7 +44,7 @@ Concerned: TypeAlias = Waiter | Callable[[], None]
 
 
 class Proposals:
-    """The writes of one server that are not answered yet. At most `limit` may wait."""
+    """One server's pending writes, at most `limit`."""
 
     def __init__(self, answers: Answers, limit: int) -> None:
         self._answers = answers
@@ -78,8 +77,8 @@ class Proposals:
         self._concerned.append(waiter)
 
     def _follow(self, entry: bytes, waiter: Waiter, before: Sequence[bytes], body: ReplyBody) -> None:
-        """Propose the next entry after a preceding command was answered with `body`. If that was an
-        error, the client gets it; if it tries again, the preceding commands are made anew."""
+        """Propose the next entry after a preceding command has returned `body`. An error goes to
+        the client; a retry generates the preceding commands again."""
         if isinstance(body, Error):
             self._answers.answer(waiter, body)
             return
@@ -89,7 +88,7 @@ class Proposals:
             self._answers.answer(waiter, error_body(error))
 
     def add_own(self, entry: bytes, refused: Callable[[], None]) -> None:
-        """Add an entry of the server itself. `refused` is called if the core refuses it."""
+        """Add one of the server's own entries. `refused` is called if the Raft core rejects it."""
         self.batch.append(entry)
         self._concerned.append(refused)
 
@@ -127,9 +126,9 @@ class Proposals:
         if not waiting:
             return
         for done, term in zip(batch.applied, batch.terms, strict=True):
-            found = waiting.pop(done.index, None)
-            if found is not None:
-                self._answers.answer(found[1], _outcome(found[0] == term, done.result, found[1].authorizer))
+            pending = waiting.pop(done.index, None)
+            if pending is not None:
+                self._answers.answer(pending[1], _outcome(pending[0] == term, done.result, pending[1].authorizer))
 
     def leadership_lost(self) -> None:
         self._timed = None

@@ -1,16 +1,17 @@
-"""Answer reads with the consistency that the client asks for (thesis 6.4).
+"""Serve reads at the requested consistency level (Raft thesis, 6.4).
 
-- `default`: the leader answers from its state while its lease is valid. It checks the lease again
-  after it has read the value. Without a valid lease it uses a read index.
-- `consistent`: any server asks for a read index, waits until its state has applied that index, and
-  answers. Reads that arrive in the same turn of the loop share one read index.
-- `stale`: this server answers from its state as it is, and tells its age.
+- `default`: the leader reads its state under its lease, and checks the lease again afterwards.
+  Without a valid lease it uses a read index.
+- `consistent`: any server requests a read index, waits until it has applied that index, and
+  replies. Reads that arrive in the same loop iteration share one read index.
+- `stale`: this server replies from its current state, and reports the state's age.
 
-A blocking read sleeps in `watches` while nothing has changed since the client's index. When it is
-woken, it is evaluated again with the same consistency.
+A blocking read sleeps in `watches` until something changes after the client's index. It is then
+evaluated again at the same consistency level.
 
-Other requests wait here too: denied ones for a state that surely knows their token, and those that
-need a leader while one is elected, because clients would pause for longer than that takes.
+Two other kinds of request wait here. Denied requests wait for a state that is sure to include their
+token. Requests that need a leader wait during an election, because clients would back off for
+longer than it takes.
 """
 
 from collections import deque
@@ -39,9 +40,9 @@ from coordd.state.queries import is_common, is_restricted
 from coordd.types import Index
 
 _MAX_A_SLICE = 256
-"""Most watches that are evaluated in one turn of the loop."""
+"""Maximum watches evaluated per loop iteration."""
 _ELECTION_SECONDS = 0.5
-"""How long a request waits for a leader. Clients ask another server after one second."""
+"""How long a request waits for a leader. Clients try another server after one second."""
 DOUBT_SECONDS = 5.0
 """How long a denied request waits for a newer state. Then its client is sent to another server."""
 
@@ -51,21 +52,21 @@ class _OpenRead(NamedTuple):
     token: str
     read: Read
     until: float
-    """When a blocking read ends. The present state is the answer then."""
+    """When a blocking read times out and returns the current state."""
 
 
 class _Waiting(NamedTuple):
-    """A request that goes on once a read index is confirmed, or a leader elected."""
+    """A request that resumes once a read index is confirmed or a leader is elected."""
 
     waiter: Waiter
     then: Callable[[float], ReplyBody | None]
     """Returns the answer, or None if that follows later."""
     caller: Caller = ()
-    """The shares that it counts against while it waits."""
+    """The caller whose quota the waiting request counts against."""
 
 
 class Reads:
-    """The reads of one server that are not answered yet."""
+    """One server's pending reads."""
 
     def __init__(self, node: Node, deps: Deps, watches: Watches) -> None:
         self._node = node
@@ -73,7 +74,7 @@ class Reads:
         self._answers = deps.answers
         self._watches = watches
         self.places = Quota(deps.settings.limits.pending_reads, "waiting reads")
-        """Places for all requests that wait here for a leader, a read index or the state."""
+        """Quota for all requests that wait here for a leader, a read index or the state."""
         self.longest_wait = deps.settings.limits.watch_wait_ms / 1000
         self._next: list[_Waiting] = []
         """Reads that will share the next read index."""
@@ -85,11 +86,12 @@ class Reads:
         self._for_a_leader: deque[tuple[float, _Waiting]] = deque()
         """Requests that wait for the end of an election, each with the time at which it is refused."""
         self._unjudged: list[BlockedRead | Subscription] = []
-        """Woken watches of a group that has asked what their tokens may do. They are due again soon."""
+        """In a Raft group, woken watches whose tokens are still being resolved. They are retried
+        soon."""
         self._number = 0
         self._restricted = RestrictedIndexes()
         self._latest: tuple[object, QueryAnswer | None] = None, None
-        """The last answer, after what it depends on: state, index, query and permissions."""
+        """The last result, preceded by its cache key: state, index, query and permissions."""
 
     def ask(self, waiter: Waiter, token: str, read: Read, now: float) -> ReplyBody | None:
         """Return the answer to a read, or None if it follows later. Raises: RequestError."""
@@ -113,8 +115,8 @@ class Reads:
         self._by_index(_Waiting(waiter, then))
 
     def once_sure(self, waiter: Waiter, token: str, then: Callable[[float], ReplyBody | None]) -> None:
-        """Answer with the result of `then(now)` once the rights of the token are known from a state
-        with all writes that were acknowledged before this call. Raises: BusyError."""
+        """Reply with `then(now)` once the token's permissions are known from a state that has all
+        writes acknowledged before this call. Raises: BusyError."""
         told, waiting = self.authority.told, _Waiting(waiter, then)
         if told is None:
             self._by_index(waiting)
@@ -149,13 +151,13 @@ class Reads:
         return node.raft.replica.leader is not None and not node.leader_gone()
 
     def is_current(self) -> bool:
-        """Return whether the state surely has all acknowledged writes."""
+        """Return whether the state is known to have all acknowledged writes."""
         node = self._node
         return node.ready and node.machine.applied >= node.raft.replica.log.commit and node.lease_still_valid()
 
     def is_sure(self) -> bool:
-        """Return whether a denial is the last word: the rights that it follows from have everything
-        that was acknowledged."""
+        """Return whether a denial is final, because the permissions reflect all acknowledged
+        writes."""
         told = self.authority.told
         return self.is_current() if told is None else told.is_sure
 
@@ -171,16 +173,16 @@ class Reads:
             self._doubt(watch, now)
 
     def told(self, ready: list[ReadReady]) -> None:
-        """Note read indexes for `turn`. The core calls this in the middle of a step."""
+        """Queue read indexes for `turn`. The Raft core calls this in the middle of a step."""
         self._ready += ready
 
     def forget(self) -> None:
-        """Forget the last answer, which would keep a replaced state in memory."""
+        """Drop the cached result, which would keep a replaced state in memory."""
         self._latest = None, None
 
     @property
     def unfinished(self) -> bool:
-        """Return whether there is work that the next turn can do without waiting for anything."""
+        """Return whether the next loop iteration has work that it can do without waiting."""
         if self._next or self._ready or self._watches.due:
             return True
         if self._for_a_leader and self._is_decided:
@@ -274,7 +276,7 @@ class Reads:
         self._next.append(self._admit(asked))
 
     def _admit(self, asked: _Waiting) -> _Waiting:
-        """Return the request with its place in the quota. Raises: BusyError."""
+        """Acquire a quota slot for the request, and return the request. Raises: BusyError."""
         waiter = asked.waiter
         standing = self.authority.standing(waiter.token)
         caller = caller_of(waiter, waiter.token, standing)
@@ -289,12 +291,12 @@ class Reads:
         return self._evaluate(asked, now, age=age)
 
     def _confirmed(self, ready: ReadReady, now: float) -> None:
-        asked = self._confirming.pop(ready.read, [])
+        confirmed = self._confirming.pop(ready.read, [])
         if ready.index is None:
-            for one in asked:
+            for one in confirmed:
                 self._refuse(one, NoLeaderError("no leader has confirmed the read"))
-        elif asked:
-            self._applying.append((ready.index, deque(asked)))
+        elif confirmed:
+            self._applying.append((ready.index, deque(confirmed)))
 
     def _take_applied(self) -> Iterator[_Waiting]:
         """Yield the reads whose index is applied. Those that the caller doesn't take go on waiting."""
@@ -445,7 +447,7 @@ class Reads:
             self._watches.found_no_room(connection)
 
     def _doubt(self, watch: Subscription, now: float) -> None:
-        """Let a denied subscription be judged again by a state with all acknowledged writes."""
+        """Authorize a denied subscription again once the state has all acknowledged writes."""
         watch.doubted = True
         waiter = watch.waiter._replace(deadline=now + DOUBT_SECONDS, then=partial(self._end, watch))
         try:
@@ -454,7 +456,8 @@ class Reads:
             self._end(watch, error_body(error))
 
     def _judge(self, watch: Subscription, now: float) -> None:
-        """Judge a denied subscription finally, and show its result. Raises: DeniedError."""
+        """Make the final authorization decision for a denied subscription, and send its result.
+        Raises: DeniedError."""
         if self._watches.holds(watch):
             self.authority.require(watch.token, watch.request.query)
             watch.doubted = False
@@ -477,6 +480,6 @@ def _is_of_another_cluster(read: Read, applied: Index) -> bool:
 
 
 def _leaves_out(query: Query) -> bool:
-    """Return whether the query's topics cover more than its answer shows, whatever the token, as
-    those of prepared queries do."""
+    """Return whether the query's topics cover more than its result for any token, as with prepared
+    queries."""
     return isinstance(query, FindPreparedQuery) or (isinstance(query, ServiceHealth) and bool(query.prepared))

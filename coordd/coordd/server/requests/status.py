@@ -1,5 +1,5 @@
-"""Report on this server and its cluster: the servers, the figures of `coordctl info`, and their
-history."""
+"""Report the status of this server and its cluster: servers, the metrics of `coordctl info`, and
+their history."""
 
 from collections import deque
 from collections.abc import Callable
@@ -22,8 +22,8 @@ MAX_SAMPLES = 120
 
 
 class History:
-    """The main figures of the last ten minutes, apart from times in which this server catches up:
-    the entries that it receives then were written earlier."""
+    """Key metrics of the last ten minutes. Catch-up periods are excluded, because the entries
+    received then were written earlier."""
 
     def __init__(self, node: Node, metrics: Callable[[], dict[str, str | int | float | bool]]) -> None:
         self._node = node
@@ -40,7 +40,7 @@ class History:
         self._samples.append((now, Sample(0, replica.log.last, replica.term, p50, p99)))
 
     def _up_to_date(self, now: float) -> bool:
-        """Return whether this server leads, or has what was committed seconds ago."""
+        """Return whether this server leads, or lags the commit index by only seconds."""
         replica = self._node.raft.replica
         known = replica.freshness
         return self._node.leading or (now - known.at < SAMPLE_SECONDS and replica.log.last >= known.commit)
@@ -58,7 +58,7 @@ VERSION = version()
 
 
 class Overview:
-    """Collects what other parts of the server know. It changes nothing."""
+    """A read-only view of the server's other components."""
 
     def __init__(self, node: Node, deps: Deps, levels: Levels, log: LogReader) -> None:
         self._node = node
@@ -90,21 +90,21 @@ class Overview:
         return self._resolver.choose(address) or address
 
     def _addresses(self, member: Member) -> tuple[str, str]:
-        """Return the numeric Raft and client address. Behind a name that can't be resolved, the
-        port counts at the host where the member is reached."""
-        found = []
+        """Return the numeric Raft and client addresses. If a name doesn't resolve, use its port on
+        the host where the member is reached."""
+        addresses = []
         for address in self._roster.addresses(member):
             if self._fault(address) and (place := self._deps.links.place_of(member, self._now)):
                 address = f"{place.rpartition(':')[0]}:{address.rpartition(':')[2]}"
-            found.append(self.numeric(address))
-        return found[0], found[1]
+            addresses.append(self.numeric(address))
+        return addresses[0], addresses[1]
 
     def _fault(self, address: str) -> str:
         """Return why no numeric address is known, or ""."""
         return "" if self._resolver.choose(address) else self._resolver.fault(address)
 
     def lost_names(self) -> list[str]:
-        """Return a sentence for each member whose address for clients has a name that can't be resolved."""
+        """Return a message for each member whose client address doesn't resolve."""
         configuration = self._node.configuration
         return [
             f"{member.name}: {fault}; clients are told {self._addresses(member)[1]}"

@@ -1,17 +1,17 @@
 """Blocking reads and subscriptions that wait for their data to change.
 
-A query depends on *topics*, such as one key or one service. When a topic changes, all its watches
-are woken, and their queries are evaluated again. A change of ACLs or another state wakes all. Those
-of the timeline, which changes all the time, are woken at most once a second.
+A query depends on *topics*, such as one key or one service. A change to a topic wakes its watches,
+and their queries are evaluated again. An ACL change or a replaced state wakes all watches. Watches
+of the timeline, which changes constantly, wake at most once a second.
 
-- A blocking read is answered once.
-- A subscription gets the complete present result each time, a *view*, with the index of the
-  previous one. It may receive as many views as its client has given it credit for. Changes without
-  credit are combined in the next view. So a slow client costs one flag, not a queue.
+- A blocking read gets one reply.
+- A subscription receives *views*: each is the complete current result, with the index of the
+  previous view. Flow control is credit-based, and changes are coalesced while there is no credit.
+  So a slow client costs one flag, not a queue.
 
-The watches have places and bytes that all clients share (`quotas.py`). An agent may need thousands, for
-all programs of its host. A subscription ends when its client has been silent for `idle` seconds, a
-blocking read when its client cancels it, and both when their connection is lost.
+All clients share a quota of watches and bytes (`quotas.py`). An agent may need thousands, for all
+programs on its host. A subscription expires after `idle` seconds without a keepalive, and a client
+can cancel a blocking read. Both are dropped when their connection is lost.
 """
 
 from collections import OrderedDict
@@ -28,7 +28,7 @@ from coordd.state.topics import KV, KV_PREFIX, Topic
 from coordd.types import Index
 
 _MAX_CREDIT = 64
-"""Greatest number of views on their way to one subscription."""
+"""Maximum views in flight per subscription."""
 _SELDOM_SECONDS = 1.0
 _SILENT_SECONDS = 12.0
 """Clients send a keepalive every 10 seconds."""
@@ -43,10 +43,10 @@ class BlockedRead:
     read: Read
     topics: tuple[Topic, ...]
     until: float
-    """Monotonic seconds. At this time the present state is the answer."""
+    """Monotonic time at which the read times out and returns the current state."""
     standing: Standing
     seldom: bool
-    """Whether the query is one of the timeline."""
+    """Whether the query reads the timeline."""
 
 
 @dataclass(slots=True, eq=False)
@@ -68,7 +68,8 @@ class Subscription:
     dirty: bool = True
     """Whether a view must be sent as soon as there is credit."""
     doubted: bool = False
-    """Whether this state denies the subscription but may be too old. It gets no view."""
+    """Whether the subscription is denied by a state that may be stale. It gets no views
+    meanwhile."""
 
 
 Watch = BlockedRead | Subscription
@@ -79,7 +80,8 @@ class _Client:
     heard: float
     subscriptions: dict[int, Subscription] = field(default_factory=dict)
     full: bool = False
-    """Whether the connection had no room for a view. None is made until there may be room."""
+    """Whether the last view did not fit the send buffer. No view is built until the buffer may have
+    drained."""
 
 
 class Watches:
@@ -157,8 +159,8 @@ class Watches:
             self.due[subscription] = None
 
     def heard(self, connection: bytes, now: float) -> bool:
-        """Note a sign of life, and send views that found no room again. Returns False if the client
-        has no subscriptions here."""
+        """Record a keepalive, and resend views that did not fit the send buffer. Returns False if
+        the client has no subscriptions here."""
         client = self._clients.get(connection)
         if client is None:
             return False
@@ -167,7 +169,7 @@ class Watches:
         return bool(client.subscriptions)
 
     def show_again(self, connection: bytes) -> None:
-        """Try again to send views that found no room in the connection."""
+        """Resend views that did not fit the send buffer."""
         client = self._clients.get(connection)
         if client is None:
             return
@@ -238,7 +240,8 @@ class Watches:
     # --- waking -------------------------------------------------------------------------------------------------------
 
     def changed(self, topics: Iterable[Topic]) -> None:
-        """Wake the watches of changed topics, or all if ACLs have changed, or where keys live."""
+        """Wake the watches of changed topics, or all watches if the ACLs or the shard map
+        changed."""
         if not self.places.taken:
             return
         for topic in topics:
@@ -265,7 +268,7 @@ class Watches:
                 self._wake(watch)
 
     def wake_blocked(self) -> None:
-        """Wake all blocking reads after leadership was lost, to be sent elsewhere."""
+        """Wake all blocking reads after leadership is lost, so that they are redirected."""
         for blocked in self._blocked:
             self.due[blocked] = None
 
@@ -277,7 +280,7 @@ class Watches:
         self.due[watch] = None
 
     def tick(self, now: float) -> None:
-        """Wake blocking reads whose wait is over, and remove the subscriptions of silent clients."""
+        """Wake blocking reads that have timed out, and expire the subscriptions of idle clients."""
         for blocked in self._blocked:
             if blocked.until <= now:
                 self.due[blocked] = None

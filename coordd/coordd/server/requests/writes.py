@@ -1,8 +1,8 @@
-"""Check and complete clients' writes, and pass them to `proposals` as log entries.
+"""Validate client writes, and pass them to `proposals` as log entries.
 
-The leader checks a write against its applied state, and adds what only a leader can know, such as
-the time. An ordinary write, such as one of a key, is put into the log with the very bytes that the
-client has sent. All methods require that this server leads and is ready.
+The leader validates a write against its applied state, and fills in leader-only fields such as the
+time. An ordinary write, such as a key put, is logged with the client's bytes unchanged. All methods
+require a ready leader.
 """
 
 import secrets
@@ -67,15 +67,15 @@ from coordd.state.services.catalog import MAX_PARTS, parts_of
 from coordd.types import Index
 
 _ORDINARY = frozenset((KvPut, KvDelete, KvChange, AcquireLocks, ReleaseLocks))
-"""Commands of which only the permission is checked, if all servers know what this version knows."""
+"""Commands that only need authorization, once the cluster is at this version's feature level."""
 _LARGEST = (1 << 63) - 1
 _MAX_ADDED_BYTES = 64 * 1024
-"""How many bytes the leader may add to a client's command, which must not be refused for them."""
+"""Bytes that the leader may add to a client's command without exceeding the size limit."""
 _MAX_OPEN_COMMAND_BYTES = 64 * 1024
 """Limit for commands that need no permission. Valid ones are far smaller."""
 _MAX_PARTS = 2 * MAX_PARTS
-"""Most services, checks and coordinates in one command. The loop looks each of them up before it
-proposes the command, which takes about 50 ms for this many."""
+"""Maximum services, checks and coordinates per command. The loop looks each one up before
+proposing, which takes about 50 ms at this limit."""
 
 
 class _Checked(NamedTuple):
@@ -111,8 +111,8 @@ class Writes:
         self._levels = levels
         self._gateway = gateway
         self._begun: dict[tuple[int, int], float] = {}
-        """Deadlines of writes that need preceding commands, by client and number. Each is kept
-        until nobody waits for the write any more."""
+        """Deadlines of writes that need preceding commands, by client and sequence number. An entry
+        is kept until its deadline."""
 
     def take(self, token: str, body: wire.Write, waiter: Waiter, now: float) -> wire.ReplyBody | None:
         """Check a write and propose it. Returns None if it is answered after it was applied.
@@ -201,7 +201,7 @@ class Writes:
         return self._take_special(token, body, command, waiter, now, confirmed=True)
 
     def _follow(self, body: wire.Write, command: bytes, waiter: Waiter, now: float, fault: RequestError | None) -> None:
-        """Propose `FollowKeys`, unless the other datacenter can't be copied."""
+        """Propose `FollowKeys`, unless the remote datacenter can't be mirrored."""
         try:
             if fault is not None:
                 raise fault
@@ -218,28 +218,30 @@ class Writes:
 
     def _preceding(self, command: Command, body: wire.Write, waiter: Waiter, now: float) -> Sequence[Command]:
         """Return the commands that must be applied before this one. Raises: BusyError while they
-        are under way for an earlier attempt at the same write, after whose answer they must not
-        take effect."""
+        are in flight for an earlier attempt of the same write, because they must not take effect
+        after its reply."""
         write, machine = (body.client, body.number), self._node.machine
         if self._is_over(body):
             return ()
-        found = machine.preceding(command, self._node.raft.replica.term)
+        preceding = machine.preceding(command, self._node.raft.replica.term)
         # The state refuses a repeated FinishRestore.
-        if found and body.client and not isinstance(command, FinishRestore):
+        if preceding and body.client and not isinstance(command, FinishRestore):
             self._begun = {each: deadline for each, deadline in self._begun.items() if deadline > now}
             if write in self._begun:
                 raise BusyError("this write is under way already: try again")
             self._begun[write] = waiter.deadline
-        return found
+        return preceding
 
     def _is_over(self, body: wire.Write) -> bool:
-        """Return whether the write will have no effect: its result or its client's end is known."""
+        """Return whether the write will have no effect, because it is a duplicate or its client has
+        expired."""
         clients = self._node.machine.clients
         return bool(body.client) and (body.client not in clients or clients.has_result(body.client, body.number))
 
     def _needless(self, command: Command, authorizer: Authorizer, body: wire.Write) -> wire.Written | None:
-        """Return the answer to a write that needs no log entry, or None. So a client that may write
-        nothing can't fill the log. A repeated write gets the result of its first attempt."""
+        """Return the reply to a write that needs no log entry, or None. This keeps a client without
+        write permission from filling the log. A retried write gets the result of its first
+        attempt."""
         machine = self._node.machine
         if isinstance(command, DestroySession) and not machine.required(command):
             # There is no such session. It might just be under way, but not for a token that may
@@ -265,7 +267,7 @@ class Writes:
         )
 
     def _stamped(self, command: Command, authorizer: Authorizer) -> Command:
-        """Return the command with the fields that only the leader may set, whatever was sent."""
+        """Return the command with its leader-only fields set, overriding what the client sent."""
         replace, accessor = msgspec.structs.replace, authorizer.accessor
         if isinstance(command, AclStart):
             return replace(command, reset=reset_index(self._directory))
@@ -306,7 +308,7 @@ class Writes:
         self._proposals.add(_unnumbered(state_time, _require_length(encode(command))), waiter)
 
     def propose_for(self, command: Command, waiter: Waiter, now: float) -> None:
-        """Propose a command of the leader itself, and tell `waiter` what comes of it. Raises:
+        """Propose one of the leader's own commands, and send the outcome to `waiter`. Raises:
         NotLeaderError, ConflictError, InvalidError, BusyError."""
         if not self._node.ready:
             raise NotLeaderError("this server does not lead")
@@ -316,7 +318,7 @@ class Writes:
         self._proposals.add(_unnumbered(self._duties.state_time(now, self._wall()), encode(command)), waiter)
 
     def propose(self, command: Command, now: float) -> None:
-        """Propose a command of the leader itself. If it is refused, the leader's duties are told."""
+        """Propose one of the leader's own commands. A rejection is reported to `LeaderDuties`."""
         invariant(
             features.level_of(command) <= self._node.machine.feature_level, "the leader proposes what not all can read"
         )
@@ -346,7 +348,7 @@ _SPECIAL: dict[type, _Special] = {
 
 
 def _unnumbered(state_time: int, command: bytes) -> bytes:
-    """Encode the log entry of a command that has no client and number."""
+    """Encode the log entry of a command that is not deduplicated."""
     return encode_command(CommandHeader(state_time, 0, 0, 0), command)
 
 
@@ -387,10 +389,12 @@ _LONGEST_INDEX = 32
 
 
 def reset_index(directory: Path) -> Index:
-    """Return the index in the file `acl-bootstrap-reset`, or 0 if there is none. When ACLs are
-    bootstrapped a second time, the leader refuses and names an index. An operator who writes it
-    into that file of the leader's data folder proves to control the host. It works once, since the
-    index is another one afterwards."""
+    """Return the index in the file `acl-bootstrap-reset`, or 0 if there is none.
+
+    The leader rejects a second ACL bootstrap, and reports a reset index. By writing that index to
+    this file in the leader's data directory, an operator proves control of the host. Each index
+    works only once.
+    """
     try:
         with (directory / RESET_FILE).open("rb") as file:
             text = file.read(_LONGEST_INDEX).strip()
