@@ -1,1 +1,1 @@
-"""Groups: this server's part of other clusters on the same hosts."""
+"""Raft groups: additional clusters that run on the root cluster's hosts."""

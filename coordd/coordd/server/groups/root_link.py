@@ -1,4 +1,4 @@
-"""What the leader of a group does because of the first cluster."""
+"""The duties of a Raft group's leader toward the root cluster."""
 
 from collections.abc import Callable
 from contextlib import suppress
@@ -17,7 +17,7 @@ from coordd.server.rpc.replies import Waiter
 _PAUSE_SECONDS = 1.0
 _PROPOSAL_SECONDS = 10.0
 _HAND_OVER_SECONDS = 10.0
-"""Pause between two attempts to hand over. The others may know no more."""
+"""Interval between leadership transfer attempts. The other servers may be cut off too."""
 
 
 class Belonging:
@@ -39,7 +39,7 @@ class Belonging:
         self._told = told
 
     def tick(self, now: float) -> None:
-        """Look once a second, if this server leads."""
+        """Check once a second, if this server is leader."""
         if now < self._look_at or not self._node.ready:
             return
         self._look_at = now + _PAUSE_SECONDS

@@ -1,10 +1,10 @@
-"""The settings of a group's server, which the server beside it writes (`supervisor.py`)."""
+"""The settings of a Raft group's server, written by its parent server (`supervisor.py`)."""
 
 from coordd.server.settings import ServerSettings
 from coordd.settings.config import NAME, PUBLIC_KEY, SERVER_ADDRESS, setting, table
 
 DIRECTORY = "groups"
-"""The folder of all groups' servers, in the data folder of the server beside them."""
+"""The subdirectory of the parent's data directory that holds all group servers."""
 
 
 @table
@@ -15,7 +15,7 @@ class ServerOfFirstCluster:
 
 @table
 class FirstCluster:
-    """The cluster that the group belongs to."""
+    """The root cluster that the group belongs to."""
 
     name: str = setting("its name", form=NAME)
     cluster_id: str = setting("its id")

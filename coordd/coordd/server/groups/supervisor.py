@@ -1,16 +1,16 @@
-"""Runs this server's part of each group: a whole server of another cluster, as a child process.
+"""Run this host's member of each Raft group: a complete server, as a child process.
 
-    DATA/groups/metrics-812/       the group metrics, which entry 812 has added
-        server.toml                its settings, made from those of this server
+    DATA/groups/metrics-812/    the group "metrics", added by log entry 812
+        server.toml             its settings, derived from this server's
         server.key, secret
-        data/                      what `data_dir` is for other servers
+        data/                   its `data_dir`
 
-The children of all servers find each other by the group's secret, and found a cluster as servers do
-that share one. The group's leader admits those of servers that are added later. A child asks this
-server what tokens may do (`rpc/delegated_acl.py`), and ends with it.
+The children on all hosts discover each other and bootstrap with the group's shared secret, like any
+other cluster. The group's leader admits the children of servers added later. A child resolves
+tokens through this server (`rpc/delegated_acl.py`), and exits with it.
 
-The folder of a removed group is deleted once the state here is known to have been complete without
-that group. A state that lags, or was lost, deletes nothing.
+A removed group's directory is deleted only once the local state is known to have been up to date
+without that group. A lagging or lost state never causes a deletion.
 """
 
 import shutil
@@ -43,35 +43,36 @@ from coordd.types import Member
 _LEADS, _FOLLOWS = 200, 100
 """The priorities of the server that should lead a group, and of the others."""
 _END_SECONDS = 10.0
-"""How long a child may take to end. It ends by itself after five seconds."""
+"""How long a child may take to exit. It terminates itself after five seconds."""
 
 
 class Plan(NamedTuple):
-    """How this server's part of a group is to run."""
+    """The desired configuration of this host's member of a group."""
 
     group: GroupRow
     members: tuple[Member, ...]
-    """The voters of the first cluster."""
+    """The voters of the root cluster."""
     cluster_id: str
-    """The id of the first cluster."""
+    """The ID of the root cluster."""
     founded: bool
-    """Whether the group was reached already. It is not founded a second time then."""
+    """Whether the group has already been reached. If so, it is not bootstrapped again."""
 
     @property
     def directory(self) -> str:
-        """Return the name of the group's folder. A group that is added again gets another one."""
+        """Return the name of the group's directory. A group that is added again gets a new one."""
         return f"{self.group.name}-{self.group.create_index}"
 
     @property
     def meeting_places(self) -> list[str]:
-        """Return `join`, which must be the same for all who found the group."""
+        """Return the setting `join`, which must be identical on all servers that bootstrap the
+        group."""
         number = self.group.number
         places = ((one.name, meeting_address(one.raft_address, one.client_address, number)) for one in self.members)
         return [f"{name}={address}" for name, address in sorted(places)]
 
 
 def meeting_address(raft_address: str, client_address: str, number: int) -> str:
-    """Return where a group's server meets the others: at the next free port."""
+    """Return the join address of a group's server, which uses the next free port."""
     raft, client = (address_of(one, number) for one in (raft_address, client_address))
     host, _, taken = raft.rpartition(":")
     port = int(client.rpartition(":")[2]) + 1
@@ -79,7 +80,7 @@ def meeting_address(raft_address: str, client_address: str, number: int) -> str:
 
 
 def settings_of(plan: Plan, own: ServerSettings) -> dict[str, Any]:
-    """Return the settings of a group's server. `own` are those of the server beside it."""
+    """Return the settings of a group's server. `own` holds the parent's settings."""
     group = plan.group
     places = {
         "raft_address": address_of(own.raft_address, group.number),
@@ -120,8 +121,8 @@ def settings_of(plan: Plan, own: ServerSettings) -> dict[str, Any]:
 
 
 def _table(settings: Any) -> dict[str, Any]:
-    """Return a table of settings as a file has it. What this server has reduced below the least
-    value for a file, the child reduces by itself."""
+    """Return a settings table in file form. Where this server has lowered a value below the minimum
+    allowed in a file, the child lowers it itself."""
     minimum = {row.key: row.setting.minimum for row in describe(type(settings)) if row.setting.minimum is not None}
     return {
         key: max(value, minimum[key]) if key in minimum else value
@@ -131,7 +132,7 @@ def _table(settings: Any) -> dict[str, Any]:
 
 
 def _audit(own: ServerSettings, group: str) -> dict[str, Any]:
-    """Return the settings of the group's audit log, which is a file beside that of this server."""
+    """Return the settings of the group's audit log, a file next to this server's."""
     file = own.audit.file
     if file is not None and (is_file(file) or not exists(file)):
         file = file.with_name(f"{file.stem}-{group}{file.suffix}")
@@ -139,7 +140,7 @@ def _audit(own: ServerSettings, group: str) -> dict[str, Any]:
 
 
 class Child(NamedTuple):
-    """A running server of a group. It ends when `pipe` is closed."""
+    """A running group server. It exits when `pipe` is closed."""
 
     pipe: Pipe
     process: Process
@@ -169,7 +170,7 @@ class Start(Protocol):
 
 
 class _Server:
-    """This server's part of one group."""
+    """This host's member of one group."""
 
     def __init__(self, plan: Plan, watch: Watch) -> None:
         self.plan = plan
@@ -179,18 +180,18 @@ class _Server:
         self.restarts = Restarts()
         self.started_at = 0.0
         self.kill_at: float | None = None
-        """When the child is killed, if it was told to end."""
+        """When to kill the child, if it was asked to exit."""
 
     @property
     def runs(self) -> bool:
         return self.starting or (self.child is not None and self.child.process.poll() is None)
 
     def agrees(self, plan: Plan) -> bool:
-        """Return whether this plan names the same founders."""
+        """Return whether this plan names the same bootstrap servers."""
         return plan.founded or plan.meeting_places == self.plan.meeting_places
 
     def end(self, now: float) -> None:
-        """Tell the child to hand leadership over and to end."""
+        """Ask the child to transfer leadership and exit."""
         if self.child is not None and self.kill_at is None:
             self.let_go(self.child)
             self.kill_at = now + _END_SECONDS
@@ -201,7 +202,7 @@ class _Server:
 
 
 class Groups:
-    """The part of all groups on this server. The loop's thread owns it."""
+    """Supervises all group servers on this host. Owned by the loop thread."""
 
     def __init__(
         self,
@@ -226,21 +227,21 @@ class Groups:
         self._tell_permissions = tell_permissions
         self._helper = WorkerThread("groups", wake)
         self.servers: dict[str, _Server] = {}
-        """By folder. Empty in a cluster without groups."""
+        """By directory name. Empty in a cluster without groups."""
         self._missed: dict[str, float] = {}
-        """Since when the state lacks the group of a folder."""
+        """Since when each directory's group has been missing from the state."""
         self._left: set[str] = {one.name for one in directory.iterdir()} if exists(directory) else set()
-        """Folders that an earlier process has left."""
+        """Directories left by an earlier process."""
         self._followed: tuple[object, ...] = ()
-        """What the servers follow from, as of the last look."""
+        """The inputs from which the servers were last planned."""
         self._stopping = False
 
     def turn(self) -> None:
-        """Take in what the thread has done."""
+        """Handle results from the worker thread."""
         self._helper.turn()
 
     def take_in(self, ready: Collection[object], now: float) -> None:
-        """Answer the groups' servers whose pipes are among what is `ready`."""
+        """Serve the group servers whose pipes are in `ready`."""
         for server in self.servers.values():
             if server.child is None or (pipe := server.child.pipe) not in ready:
                 continue
@@ -251,7 +252,7 @@ class Groups:
                 self._watch(pipe, False)
 
     def tick(self, now: float) -> None:
-        """Follow the state, and look after the children. To be called about ten times a second."""
+        """Sync with the state, and supervise the children. Call this about ten times a second."""
         machine = self._node.machine
         if not (machine.has_groups or self.servers or self._left) or self._stopping:
             return
@@ -263,7 +264,7 @@ class Groups:
             self._look_after(directory, server, now)
 
     def stop(self, now: float) -> None:
-        """Tell all children to end, because this server does."""
+        """Ask all children to exit, because this server is shutting down."""
         self._stopping = True
         for server in self.servers.values():
             server.end(now)
@@ -304,7 +305,7 @@ class Groups:
             self._remove(directory, now)
 
     def _remove(self, directory: str, now: float) -> None:
-        """End and delete what belongs to no group, once that is certain."""
+        """Stop and delete servers that belong to no group, once that is certain."""
         missed, age = self._missed.setdefault(directory, now), self._node.age(now)
         if age is None or now - age < missed:
             return

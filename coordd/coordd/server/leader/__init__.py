@@ -1,6 +1,6 @@
-"""What a server does only while it is leader.
+"""Leader-only work.
 
-`duties.py` ends silent sessions, clients and nodes, with the timers of `expiry.py`.
-`server_health.py` watches the other servers, and `autopilot.py` decides which of them to replace.
-`auto_join.py` decides about new ones.
+`duties.py` expires sessions, clients and nodes, using the timers in `expiry.py`. `server_health.py`
+monitors the other servers, `autopilot.py` decides which to replace, and `auto_join.py` admits new
+ones.
 """

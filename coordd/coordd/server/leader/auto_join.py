@@ -1,21 +1,21 @@
-"""Decide whether a server that knows the cluster's secret is admitted, and in which role. `judge`
-decides, and `Admissions` carries that out.
+"""Decide whether to admit a server that knows the cluster's secret, and in which role.
 
-A server without a leader greets the others at their meeting ports. If the cluster's configuration
-lacks its identity, it is admitted, as by an operator's `add-peer`, if all of this is true:
+`decide_admission` decides, and `Admissions` carries out the decision. A server without a leader
+greets the others on their join ports. If its identity is not in the configuration, it is admitted
+as if by `add-peer`, provided that:
 
-1. The operator has allowed it: autopilot's setting `admit` is on.
-2. It has no data of another cluster, and was not removed from this one.
-3. If a member has its name, that is an earlier life of the same server: silent for ten seconds, and
-   nobody is connected under its key.
-4. The other healthy voters are a majority of all voters. The earlier life counts as a dead voter.
-5. No other server is about to become a voter.
+  1. Autopilot's setting `admit` is on.
+  2. The server has no data from another cluster, and was not removed from this one.
+  3. Any member with the same name is an earlier incarnation: it has been silent for ten seconds,
+     and no connection uses its key.
+  4. The other healthy voters form a quorum. The earlier incarnation counts as a dead voter.
+  5. No other server is about to become a voter.
 
-Say s3 was a voter and comes back with an empty disk. The new s3 becomes a learner first, and the
-old one still counts in every majority. Once the new one has caught up, one joint change swaps them
-(`raft/membership.py`). So an empty disk never answers for entries that the lost one had
-acknowledged. If the old s3 is heard before the swap, autopilot removes the learner again. A server
-with a new name becomes a standby.
+Say voter s3 returns with an empty disk. The new s3 first becomes a learner, while the old one still
+counts toward every quorum. Once the new one has caught up, one joint-consensus change swaps them
+(`raft/membership.py`). So an empty disk never vouches for entries that the lost disk acknowledged.
+If the old s3 reappears before the swap, autopilot removes the learner. A server with a new name
+becomes a standby.
 """
 
 from collections.abc import Callable, Collection, Iterable, Sequence
@@ -35,22 +35,22 @@ from coordd.server.rpc.validation import require_newcomer
 from coordd.types import Member, ServerId, server_name
 
 SILENT_SECONDS = 10.0
-"""How long an earlier life must be silent before it is replaced. A restart takes less."""
+"""How long an earlier incarnation must be silent before it is replaced. A restart takes less."""
 _UNHEALTHY_SECONDS = 1.0
 """How long a voter may be silent, or its disk full, and still count as healthy."""
 _MAX_SERVERS = 32
-"""Number of members from which on the leader admits no new names by itself."""
+"""Cluster size at which the leader stops admitting new names automatically."""
 
 
 class Membership(NamedTuple):
-    """What the leader knows of the cluster."""
+    """The leader's view of the cluster."""
 
     id: str
     admit: bool
     """Autopilot's setting `admit`."""
     servers: Sequence[Server]
     connected: Collection[ServerId]
-    """Members under whose keys a server is connected to the leader."""
+    """Members whose keys are in use by a connection to the leader."""
 
 
 class Decision(NamedTuple):
@@ -61,7 +61,7 @@ class Decision(NamedTuple):
 
 
 def judge(here: Here, cluster: Membership) -> Decision | None:
-    """Decide about a server that greets the leader. Returns None for a member."""
+    """Decide whether to admit a server that greets the leader. Returns None for a member."""
     name = here.member.name
     if any(one.id == here.member.id for one in cluster.servers):
         return None
@@ -99,7 +99,8 @@ def _obstacle(name: str, earlier: Sequence[Server], cluster: Membership) -> str:
 
 
 def _addition(new: Member, earlier: Sequence[Server]) -> AddServerRequest:
-    """Return the request that admits the server: in the role of its earlier life, or as a standby."""
+    """Return the request that admits the server, in the role of its earlier incarnation or as a
+    standby."""
     # If there are two earlier lives, the one without a vote is the later one.
     old = next((one for one in earlier if not one.voter), None) or next(iter(earlier), None)
     stands_by = old is None or (old.standby and not old.joining)
@@ -129,15 +130,14 @@ def most_are_lost(voters: Iterable[ServerId], greeted: Iterable[Here]) -> str:
 
 
 _MAX_GREETINGS = 16
-"""Greatest number of remembered servers, by name."""
+"""Maximum number of tracked servers, by name."""
 _FORGET_SECONDS = 10.0
-"""After this silence a server has found its cluster, or is gone."""
+"""After this long without a greeting, a server has either joined or gone."""
 _TELL_AGAIN_SECONDS = 600.0
 
 
 class Admissions:
-    """The servers that ask one server to be admitted. They do so once a second, so anything that
-    fails is tried again."""
+    """Tracks servers that request admission. They ask once a second, so failures are retried."""
 
     def __init__(
         self,
@@ -154,13 +154,14 @@ class Admissions:
         self._greeted: dict[str, tuple[Here, float]] = {}
         """The last greeting under each name, and its time."""
         self._unheard: dict[str, Here] = {}
-        """Greetings since the last turn."""
+        """Greetings since the last call of `turn`."""
         self._reasons: dict[str, str] = {}
         """Why each server is not admitted, by name."""
         self._logged: dict[str, float] = {}
 
     def greeted(self, here: Here) -> str:
-        """Note a server that hears no leader. Returns why it is not admitted, or ""."""
+        """Record a greeting from a server without a leader. Returns why it is not admitted, or
+        ""."""
         name, new = here.member.name, here.member
         try:  # operators may copy these texts into a command
             require_newcomer(AddServerRequest(name, new.raft_address, new.client_address, new.public_key))
@@ -173,11 +174,11 @@ class Admissions:
 
     @property
     def reasons(self) -> list[str]:
-        """Return why servers that ask for it are not admitted."""
+        """Return why each waiting server is not admitted."""
         return sorted(set(self._reasons.values()))
 
     def turn(self, now: float) -> None:
-        """Decide about the servers that have greeted since the last turn."""
+        """Process the greetings received since the last call."""
         new, self._unheard = self._unheard, {}
         self._greeted |= {name: (here, now) for name, here in new.items()}
         for name in [name for name, (_, at) in self._greeted.items() if now - at > _FORGET_SECONDS]:

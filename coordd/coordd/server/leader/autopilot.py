@@ -1,26 +1,22 @@
-"""Decide which change of the cluster's servers the leader makes by itself. Pure functions that turn
-facts into advice.
+"""Autopilot: pure functions that choose the leader's automatic membership changes.
 
-These rules are tried in order, and the first change is made:
+The rules are tried in order, and the first applicable change is made:
 
-0. If the leader has admitted a server in the place of an earlier life (`auto_join.py`), and that
-   life is heard again before it was replaced, the new server is removed.
-1. A dead voter, or one with a full disk, changes places with a *standby*, which is a server that
-   was added as such. So the number of voters stays the same. The old voter stands by once it comes
-   back.
-2. If there are fewer voters than `min_quorum`, a standby becomes a voter.
-3. A dead voter without a standby is removed, since it counts in every majority and brings the
-   cluster closer to a standstill. This happens one minute after another voter has joined, which
-   then is its replacement, or after three days. At least three other voters must be left, and all
-   must have been healthy for some time: removing one of three would leave two, and then no failure
-   is tolerated at all.
-4. A dead standby is removed after three days.
-5. While all voters are healthy, a standby replaces one of them if that spreads the voters over more
-   zones. It also does so if it supports a higher feature level and no zone is lost.
+  0. If a server was admitted to replace an earlier incarnation (`auto_join.py`), and that incarnation
+     reappears before the swap, the new server is removed.
+  1. A voter that is dead or has a full disk is swapped with a *standby* (a server added in that role),
+     so the number of voters stays the same. The old voter becomes a standby when it returns.
+  2. If there are fewer voters than `min_quorum`, a standby is promoted.
+  3. Without a standby, a dead voter is removed, since it counts toward every quorum and reduces fault
+     tolerance. This happens one minute after another voter has joined as its replacement, or after
+     three days. At least three other voters must remain, all healthy for some time: a cluster of
+     two tolerates no failure.
+  4. A dead standby is removed after three days.
+  5. While all voters are healthy, a standby replaces one if that spreads the voters over more zones,
+     or if the standby supports a higher feature level and no zone is lost.
 
-Rules 1, 2, 4 and 5 need standbys, so they change nothing in a cluster without any. Each change
-passes the same checks as an operator's (`raft/membership.py`): one at a time, and never without a
-healthy majority.
+Rules 1, 2, 4 and 5 apply only to clusters with standbys. Each change passes the same checks as an
+operator's (`raft/membership.py`): one at a time, and only with a healthy quorum.
 """
 
 from collections.abc import Iterator, Sequence
@@ -32,14 +28,15 @@ from coordd.raft.events import Change, PromoteServer, RemoveServers, ReplaceVote
 from coordd.types import ServerId, server_name
 
 REPLACED_SECONDS, DEAD_SECONDS = 60.0, 3 * 86_400.0
-"""Seconds of silence after which a voter is removed if another has joined since, and any server."""
+"""Seconds of silence before removing a voter whose replacement has joined, and before removing any
+server."""
 MIN_SILENCE = 5.0
-"""Least seconds of silence before a standby replaces a voter, whatever the settings say."""
+"""Minimum seconds of silence before a standby replaces a voter, regardless of the settings."""
 _MIN_VOTERS = 3
 
 
 class Server(NamedTuple):
-    """What the leader knows of one member."""
+    """The leader's view of one member."""
 
     id: ServerId
     voter: bool
@@ -57,11 +54,11 @@ class Server(NamedTuple):
     """Whether another voter has joined since this server was last heard, other than as the
     replacement of a third one."""
     zone: str | None = ""
-    """Its zone, or None if it has not told that yet."""
+    """Its zone, or None if not reported yet."""
     level: int | None = 1
-    """The highest feature level that it supports, or None if it has not told that yet."""
+    """Its highest supported feature level, or None if not reported yet."""
     admitted_for: ServerId | None = None
-    """The voter that this learner is to replace, if the leader has decided that by itself."""
+    """The voter that this learner will replace, if the leader admitted it automatically."""
 
     @property
     def name(self) -> str:
@@ -71,7 +68,7 @@ class Server(NamedTuple):
 class Advice(NamedTuple):
     text: str
     change: Change | None = None
-    """The change to make, or None if `text` tells why nothing is done, or not yet."""
+    """The change to make, or None if `text` explains why there is none."""
 
 
 def advise(servers: Sequence[Server], settings: Autopilot) -> list[Advice]:
@@ -80,7 +77,7 @@ def advise(servers: Sequence[Server], settings: Autopilot) -> list[Advice]:
     voters = [one for one in servers if one.voter]
     standbys = [one for one in servers if one.standby and not one.joining]
     ready = [one for one in standbys if _is_stable(one, settings)]
-    found = [
+    advice = [
         *_withdraw(servers),
         *_replace_dead(voters, standbys, ready, stable),
         *_fill(servers, ready, settings.min_quorum),
@@ -88,9 +85,9 @@ def advise(servers: Sequence[Server], settings: Autopilot) -> list[Advice]:
         *_wait_for_days(voters, standbys, settings),
         *_remove_standbys(standbys, settings),
     ]
-    if not found and all(_is_stable(one, settings) for one in voters):
-        found += _improve(voters, ready, settings)
-    return found
+    if not advice and all(_is_stable(one, settings) for one in voters):
+        advice += _improve(voters, ready, settings)
+    return advice
 
 
 def _is_stable(one: Server, settings: Autopilot) -> bool:
@@ -119,20 +116,20 @@ def _replace_dead(
         if one.stable or useless < 1 or not standbys:
             continue
         why = "been silent" if one.silent >= one.full else "had a full disk"
-        said = f"{one.name} has {why} for {span(useless)}"
+        reason = f"{one.name} has {why} for {span(useless)}"
         if useless < limit:
-            yield Advice(f"{said}: a standby takes its place after {span(limit)}")
+            yield Advice(f"{reason}: a standby takes its place after {span(limit)}")
         elif not ready:
             names = ", ".join(each.name for each in standbys)
-            yield Advice(f"{said}: no standby has been healthy for {span(stable)} to take its place ({names})")
+            yield Advice(f"{reason}: no standby has been healthy for {span(stable)} to take its place ({names})")
         else:
             chosen = _successor(one, voters, ready)
-            yield Advice(f"{said}: {chosen.name} takes its place", ReplaceVoter(one.id, chosen.id))
+            yield Advice(f"{reason}: {chosen.name} takes its place", ReplaceVoter(one.id, chosen.id))
 
 
 def _successor(dead: Server, voters: Sequence[Server], ready: Sequence[Server]) -> Server:
-    """Choose the standby that replaces a dead voter: one whose zone has no other voter, above all
-    in the dead voter's own zone, and among equals the one that has been healthy for longest."""
+    """Choose the standby that replaces a dead voter. Prefer a zone without another voter,
+    especially the dead voter's own zone. Break ties by longest time healthy."""
     taken = {one.zone for one in voters if one.id != dead.id and one.zone}
 
     def merits(one: Server) -> tuple[bool, bool, float]:
@@ -147,21 +144,21 @@ def _remove_voters(voters: Sequence[Server], settings: Autopilot) -> Iterator[Ad
         return
     others = [one for one in voters if one not in dead]
     minimum = max(_MIN_VOTERS, settings.min_quorum)
-    said = f"{dead[0].name} has been silent for {span(dead[0].silent)}"
+    reason = f"{dead[0].name} has been silent for {span(dead[0].silent)}"
     if not settings.cleanup_dead_servers:
-        yield Advice(f"{said} and stays: CleanupDeadServers is off")
+        yield Advice(f"{reason} and stays: CleanupDeadServers is off")
     elif len(others) < minimum:
-        yield Advice(f"{said} and stays: there would be {len(others)} healthy voters, and {minimum} must be left")
+        yield Advice(f"{reason} and stays: there would be {len(others)} healthy voters, and {minimum} must be left")
     elif not all(_is_stable(one, settings) for one in others):
         yield Advice(
-            f"{said} and stays until all others have been healthy for {span(settings.stabilization_ms / 1000)}"
+            f"{reason} and stays until all others have been healthy for {span(settings.stabilization_ms / 1000)}"
         )
     else:
-        yield Advice(f"{said}: it is removed", RemoveServers((dead[0].id,)))
+        yield Advice(f"{reason}: it is removed", RemoveServers((dead[0].id,)))
 
 
 def _wait_for_days(voters: Sequence[Server], standbys: Sequence[Server], settings: Autopilot) -> Iterator[Advice]:
-    """Tell the operator of a cluster without standbys when a silent voter will be removed."""
+    """Report when a silent voter will be removed from a cluster without standbys."""
     for one in voters:
         due = REPLACED_SECONDS if one.followed else DEAD_SECONDS
         if MIN_SILENCE <= one.silent < due and not standbys and settings.cleanup_dead_servers:
@@ -190,8 +187,8 @@ def _fill(servers: Sequence[Server], ready: Sequence[Server], wanted: int) -> It
 
 
 def _improve(voters: Sequence[Server], ready: Sequence[Server], settings: Autopilot) -> Iterator[Advice]:
-    """Advise on replacing healthy voters by better standbys. Each change adds a zone, or keeps them
-    and raises a feature level, so the changes come to an end."""
+    """Advise replacing healthy voters with better standbys. This terminates, because each change
+    adds a zone, or keeps the zones and raises a feature level."""
     if any(one.zone is None or one.level is None for one in [*voters, *ready]):
         return
     before = _zones(voters)

@@ -1,9 +1,9 @@
-"""What a leader does for clients: give commands their time, end sessions, clients and nodes that
-are silent, accept heartbeats, and raise the feature level.
+"""The leader's duties: timestamp commands, expire sessions, clients and nodes, accept heartbeats,
+and raise the feature level.
 
-`LeaderDuties` begins when its server has applied the first entry of its term. When it stops
-leading, everything here is forgotten. So the next leader gives each session, client and node its
-full time again.
+`LeaderDuties` starts once the server has applied the first entry of its term, and discards its
+state when the server steps down. So a new leader gives every session, client and node a full
+timeout.
 """
 
 import math
@@ -45,19 +45,19 @@ from coordd.state.topics import Topic
 from coordd.types import Index, Term, server_name
 
 _HEARTBEATS_PER_SECOND = 500
-"""Heartbeats that the servers should get in one second. With more nodes they come less often."""
+"""Target heartbeat rate for the whole cluster. The interval grows with the number of nodes."""
 _CLIENT_LOOKS = 8
-"""How often the list of registered clients is read within their expiry time."""
+"""How many times per expiry period the registered clients are scanned."""
 _CROWDED_SHARE = 1 / 4
-"""Share of the places for clients. While more are taken, `_CROWDED_EXPIRY_SECONDS` counts."""
+"""Fraction of the client limit above which `_CROWDED_EXPIRY_SECONDS` applies."""
 _CROWDED_EXPIRY_SECONDS = 60.0
-"""Six times the pause after which a living client sends a keepalive."""
+"""Six times a client's keepalive interval."""
 _NODES_PER_SECOND = 10_000
-"""Most nodes that are read from the state in one second, which takes the loop 60 ms."""
+"""Maximum nodes read from the state per second, which costs the loop 60 ms."""
 _CRITICAL_SECONDS = 10.0
-"""Pause between two searches for critical services that nobody else deregisters."""
+"""Interval between scans for critical services that no agent will deregister."""
 _CLOCK_NOTED_NS = 5 * 10**9
-"""By how much the wall clock must have moved away from the replicated time to be noted again."""
+"""Drift between the wall clock and the replicated time at which the clock is recorded again."""
 _NO_TICK = (0, 0)
 _TOKENS_AT_ONCE = 1_000
 _STOOD_STILL_SECONDS = 1.0
@@ -65,7 +65,7 @@ _STOOD_STILL_SECONDS = 1.0
 
 
 class LeaderDuties:
-    """The duties of one server as a leader. The object exists also while the server does not lead."""
+    """One server's leader duties. The object also exists while the server is not leader."""
 
     def __init__(
         self, node: Node, levels: Levels, settings: ServerSettings, propose: Callable[[Command, float], None]
@@ -98,7 +98,7 @@ class LeaderDuties:
         self._token_expires: int | None = None
         """When the next token expires, in nanoseconds since 1970, or None if that is unknown."""
         self._early_losses = 0
-        """Restores and forced releases that are not answered. No session is renewed meanwhile."""
+        """Pending restores and forced lock releases. No session is renewed while there are any."""
         self._announced: tuple[Term, int] = (0, 0)
         """Term and clock of the last `NoteLeader` that this server has proposed."""
         self._renew_from: Index = 0
@@ -114,7 +114,7 @@ class LeaderDuties:
     # --- following the node -------------------------------------------------------------------------------------------
 
     def turn(self, changes: set[Topic], now: float, wall: float) -> None:
-        """Follow the state, of which these topics have changed in this turn of the loop."""
+        """Process the topics that changed in this loop iteration."""
         if not self._node.ready:
             self._term = 0
             self._time = None
@@ -174,17 +174,17 @@ class LeaderDuties:
         self._term = term  # Set last: if anything above fails, the next turn does it all again.
 
     def _first_admission(self) -> SetAutopilot | None:
-        """Return the command that turns autopilot's `admit` on, as in this server's file, or None
-        if that was done or autopilot was configured before."""
+        """Return the command that enables autopilot's `admit` as this server's settings request, or
+        None if that is done or autopilot is already configured."""
         command = SetAutopilot(Autopilot(), cas=0, admit=True)
         if not self._admission_due or self._node.machine.feature_level < level_of(command):
             return None
         self._admission_due = False
-        found = self._node.machine.query(GetAutopilot(), ALLOW_ALL).value
-        return command if isinstance(found, AutopilotInfo) and not found.modify_index else None
+        autopilot = self._node.machine.query(GetAutopilot(), ALLOW_ALL).value
+        return command if isinstance(autopilot, AutopilotInfo) and not autopilot.modify_index else None
 
     def _announcement(self, now: float, wall: float) -> NoteLeader | None:
-        """Return the command that says who leads and what the clock shows, if that is due."""
+        """Return the command that records the leader and its clock, if one is due."""
         if self._node.machine.feature_level < NoteLeader.introduced:
             return None
         term, noted = self._announced
@@ -207,7 +207,7 @@ class LeaderDuties:
             self._tokens_changed = True
 
     def _follow_slowly(self, now: float) -> None:
-        """Follow changes that require reading many rows and may be noticed late."""
+        """Process changes that are expensive to read and not urgent."""
         rested = now - self._nodes_read_at >= self._heartbeats.count / _NODES_PER_SECOND
         if rested and (self._nodes_changed or self._heartbeats.in_doubt(now)):
             self._nodes_changed, self._nodes_read_at = False, now
@@ -227,7 +227,8 @@ class LeaderDuties:
             self._critical.sync(self._node.machine.critical_services(), now)
 
     def refused(self, command: Command) -> None:
-        """Note that the core has refused a command of the leader, so that its work is due again."""
+        """Record that the Raft core rejected one of the leader's commands, so that it is
+        retried."""
         match command:
             case ExpireSessions():
                 self._sessions.refused(command)
@@ -277,7 +278,7 @@ class LeaderDuties:
         self._propose(AclExpireTokens(self._term, due), now)
 
     def _clocks_show(self, wall: float) -> float:
-        """Return the time of day that most servers' clocks show, given that of this server's."""
+        """Return the wall-clock time on the majority of servers, given this server's time."""
         return wall - self._node.observed.clock_ahead_seconds
 
     # --- what others ask ----------------------------------------------------------------------------------------------
@@ -294,8 +295,8 @@ class LeaderDuties:
         return self._time.at(now, wall) if self._time is not None else 0
 
     def date(self, now: float, wall: float) -> int:
-        """Return the date for a new token, in nanoseconds since 1970: see `Calendar.today`. It is
-        never behind the clocks, by which the token will be refused."""
+        """Return the creation time for a new token in Unix nanoseconds (see `Calendar.today`). It
+        is never behind the clocks that decide the token's expiry."""
         clocks = self._clocks_show(wall)
         return max(self._calendar.today(self.state_time(now, wall), clocks), int(clocks * 1e9))
 
@@ -303,14 +304,14 @@ class LeaderDuties:
         self._clients.heard(client, now)
 
     def client_left(self, client: int) -> None:
-        """Note that a client says that it ends."""
+        """Record that a client is shutting down."""
         if self._term and client in self._node.machine.clients:
             self._clients.left(client)
             self._client_shares.left(client)
 
     def take_share(self, changes: Iterable[Command | None], accessor: str) -> None:
-        """Count the clients, sessions and events that a command adds, for a token without
-        operator:write. Raises: BusyError if the token has used up its share, InvalidError if a node
+        """Charge the clients, sessions and events that a command adds to the quota of a token
+        without operator:write. Raises: BusyError if the quota is exhausted, InvalidError if a node
         would have more services, checks and sessions than can be removed with it."""
         machine, sessions = self._node.machine, []
         for change in changes:
@@ -352,13 +353,13 @@ class LeaderDuties:
         return self._sessions.left_ms(session, now) if self._term else None
 
     def holders_lose_early(self) -> None:
-        """Renew no session until `early_loss_answered`, because a restore or a forced release of
-        locks is about to be proposed. That command counts the time from now on in which holders may
-        not know what they have lost."""
+        """Suspend session renewals until `early_loss_answered`, because a restore or a forced lock
+        release is about to be proposed. That command measures from now the period in which holders
+        may not know that they lost their locks."""
         self._early_losses += 1
 
     def early_loss_answered(self) -> None:
-        """Renew sessions again once all present entries are applied. If the outcome of the command
-        is unknown, it is among these, or will never be in the log."""
+        """Resume session renewals once all current entries are applied. A command with an unknown
+        outcome is either among them or will never be in the log."""
         self._early_losses -= 1
         self._renew_from = self._node.raft.replica.log.last

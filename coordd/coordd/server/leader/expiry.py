@@ -1,11 +1,10 @@
-"""The leader's timers: which sessions, clients and nodes have been silent for too long. No input or
-output.
+"""The leader's expiry timers for sessions, clients and nodes. No I/O.
 
-The deadlines are kept in memory only. A new leader gives each its full time. So they may end late,
-but never early (rule 94).
+Deadlines are kept only in memory, and a new leader restarts them all. So expiry may be late, but
+never early (rule 94).
 
-`due` returns each session, client or node once. From then on it is *expiring*, and a session can't
-be renewed: the command that ends it is on its way into the log. If the core refuses the command,
+`due` returns each session, client or node once. It is then *expiring*: the command that removes it
+is being proposed, and a session can no longer be renewed. If the Raft core rejects the command,
 `refused` makes them due again.
 """
 
@@ -20,7 +19,7 @@ from coordd.state.services.health import CriticalService
 from coordd.types import Index, Term
 
 _MAX_AT_ONCE = 1000
-"""Most sessions, clients or nodes in one command."""
+"""Maximum sessions, clients or nodes per command."""
 _LONG_AGO = float("-inf")
 
 
@@ -35,8 +34,8 @@ class SessionTimers:
         self._expiring: set[str] = set()
 
     def sync(self, sessions: list[SessionAlive], now: float, among: Set[str] | None = None) -> None:
-        """Follow the state: new sessions get their full TTL, and ended ones are forgotten. With
-        `among`, only these sessions can have changed."""
+        """Sync with the state: give new sessions a full TTL, and drop destroyed ones. `among`
+        limits the sync to these sessions."""
         present = {session.id for session in sessions}
         for gone in (self._alive.keys() if among is None else self._alive.keys() & among) - present:
             del self._alive[gone]
@@ -69,7 +68,7 @@ class SessionTimers:
         return int((self._deadline[session] - now) * 1000)
 
     def due(self, now: float) -> ExpireSessions | None:
-        """Return the command that ends the sessions whose time is over."""
+        """Return the command that destroys the expired sessions."""
         ended: list[tuple[str, Index]] = []
         while self._queue and self._queue[0][0] <= now and len(ended) < _MAX_AT_ONCE:
             _, session = heapq.heappop(self._queue)
@@ -101,7 +100,8 @@ class SessionTimers:
 
 
 class ClientTimers:
-    """Clients that have registered for numbered writes, until `expiry` seconds of silence."""
+    """Timers of clients registered for deduplicated writes. They expire after `expiry` seconds of
+    silence."""
 
     def __init__(self, term: Term, clients: list[int], expiry: float, now: float) -> None:
         self._term = term
@@ -110,24 +110,24 @@ class ClientTimers:
         self._left: list[int] = []
 
     def sync(self, clients: list[int], now: float) -> None:
-        """Follow the state: new registrations get the full time, and ended ones are forgotten."""
+        """Sync with the state: start timers for new registrations, and drop removed ones."""
         present = set(clients)
         self._heard = {client: heard for client, heard in self._heard.items() if client in present}
         for client in clients:
             self._heard.setdefault(client, now)
 
     def heard(self, client: int, now: float) -> None:
-        """Note a sign of life of a registered client. The dict stays ordered by time."""
+        """Record activity of a registered client. The dict stays ordered by time."""
         if self._heard.pop(client, None) is not None:
             self._heard[client] = now
 
     def left(self, client: int) -> None:
-        """Make a registered client due at once, because it has ended."""
+        """Expire a registered client immediately, because it has shut down."""
         self._heard.pop(client, None)
         self._left.append(client)
 
     def due(self, now: float) -> ExpireClients | None:
-        """Return the command that ends silent registrations."""
+        """Return the command that removes expired registrations."""
         silent, self._left = self._left[:_MAX_AT_ONCE], self._left[_MAX_AT_ONCE:]
         for client, heard in self._heard.items():
             if now - heard < self.expiry or len(silent) >= _MAX_AT_ONCE:
@@ -167,7 +167,7 @@ class HeartbeatTimers:
         self._silent.pop(node, None)
 
     def sync(self, nodes: dict[str, bool | None], now: float) -> None:
-        """Follow the state, apart from changes of `serfHealth` that are still on their way into it."""
+        """Sync with the state, except for `serfHealth` changes that are still in flight."""
         self._flipping = {
             node: (passing, since)
             for node, (passing, since) in self._flipping.items()
@@ -182,12 +182,12 @@ class HeartbeatTimers:
                 self._silent.setdefault(node, now)
 
     def stood_still(self, now: float) -> None:
-        """Give all nodes the full time again, because this server was suspended."""
+        """Restart all node timers, because this server was suspended."""
         self._heard = dict.fromkeys(self._heard, now)
 
     def in_doubt(self, now: float) -> bool:
-        """Return whether a proposed change should have been in the state long ago. `sync` finds out
-        if it had no effect, because the node had been removed and registered again."""
+        """Return whether a proposed change is overdue. `sync` then detects whether it had no effect
+        because the node was removed and registered again."""
         return any(now - since >= self.timeout for _, since in self._flipping.values())
 
     def due(self, now: float) -> SetNodeStatus | None:
@@ -222,7 +222,7 @@ class HeartbeatTimers:
         self._heard = {node: _LONG_AGO for node in fell_silent if node not in self._heard} | self._heard
 
     def registered(self, node: str, now: float) -> None:
-        """Begin the time until `reap` anew: the node's agent may not have sent a heartbeat yet."""
+        """Restart the node's `reap` timer: its agent may not have sent a heartbeat yet."""
         if node in self._silent:
             self._silent[node] = now
 
@@ -246,14 +246,13 @@ MIN_S = 60.0
 
 
 class CriticalServiceTimers:
-    """Since when services have been critical that no agent would deregister. A new leader gives
-    each service the full time."""
+    """Timers for critical services that no agent will deregister. A new leader restarts them."""
 
     def __init__(self) -> None:
         self._since: dict[CriticalService, float] = {}
 
     def sync(self, found: Iterable[CriticalService], now: float) -> None:
-        """Follow the state: these services are critical now."""
+        """Sync with the services that are currently critical."""
         self._since = {one: self._since.get(one, now) for one in found}
 
     def is_due(self, now: float) -> bool:
@@ -277,7 +276,7 @@ class CriticalServiceTimers:
 
 
 ABANDONED_SECONDS = 600.0
-"""A restore is abandoned after this time without another portion."""
+"""A restore is abandoned after this long without a new chunk."""
 
 
 class RestoreLeftovers:
@@ -290,7 +289,7 @@ class RestoreLeftovers:
         self._since = 0.0
 
     def due(self, found: Leftovers | None, now: float) -> ClearRestore | None:
-        """Return the command that removes some of what was `found`, if it is time."""
+        """Return the command that removes a batch of the leftovers, if one is due."""
         if found is None:
             return None
         if found != self._found:

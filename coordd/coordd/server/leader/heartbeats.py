@@ -1,7 +1,7 @@
-"""Pass agents' heartbeats on to the leader, many in one message.
+"""Forward agents' heartbeats to the leader in batches.
 
-None is kept for a later leader, which would take a dead node for alive. While no leader can be
-reached, heartbeats are refused, so that agents turn to another server.
+Heartbeats are never saved for a later leader, which would mistake a dead node for a live one. While
+no leader is reachable they are rejected, so that agents switch to another server.
 """
 
 from random import Random
@@ -30,11 +30,11 @@ class Position:
 
 
 _MOST = 16_384
-"""Most nodes in one message."""
+"""Maximum nodes per message."""
 
 
 class HeartbeatRelay:
-    """The heartbeats that one server passes on."""
+    """Batches and forwards the heartbeats that one server receives."""
 
     def __init__(self, node: Node, deps: Deps, duties: LeaderDuties) -> None:
         self._node = node

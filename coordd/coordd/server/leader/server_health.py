@@ -1,7 +1,8 @@
-"""Watch the health of the cluster's servers, for operators and for autopilot. Only the leader can.
+"""Monitor server health on the leader, for operators and autopilot.
 
-A server is healthy if the leader has heard it lately, it lacks few entries, and its disk is not
-full. For how long it has been so, the leader knows only since the beginning of its own term.
+A server is healthy if the leader has heard from it recently, it lags by few entries, and its disk
+is not full. The leader measures how long a server has been healthy only from the start of its own
+term.
 """
 
 import math
@@ -39,7 +40,7 @@ class HealthWatch:
         self._levels = levels
         self._term: Term = 0
         self._turned_at, self._awake_since = math.inf, -math.inf
-        """When `turn` was last called, and since when it has been called without a long pause."""
+        """When `turn` was last called, and since when it has run without a long gap."""
         self._since: dict[ServerId, tuple[bool, float]] = {}
         """Whether each server is healthy, and since when."""
         self._full: dict[ServerId, float] = {}
@@ -79,7 +80,7 @@ class HealthWatch:
         self._voters |= dict(zip(joined, [*places, *repeat(now, len(joined))], strict=False))
 
     def is_down(self, server: ServerId) -> bool:
-        """Return whether a server had been silent for some seconds at the last turn."""
+        """Return whether a server had been silent for several seconds at the last update."""
         member = next((member for member in self._node.members if member.id == server), None)
         return member is not None and self._seen(member, self._turned_at).contact >= _DOWN_SECONDS
 
@@ -124,7 +125,7 @@ class HealthWatch:
         return advise(servers, self.info.settings)
 
     def servers(self, now: float) -> list[Server]:
-        """Return what the leader knows of each member, or nothing while it can't judge them."""
+        """Return the leader's view of each member, or nothing while it can't assess them."""
         if not self._judges or now - self._awake_since < REPLACED_SECONDS:
             return []  # This server was suspended, so it could not hear the others.
         return [self._facts(member, now) for member in self._node.members]
@@ -188,5 +189,5 @@ class HealthWatch:
     @property
     def info(self) -> AutopilotInfo:
         """Return autopilot's settings from the state."""
-        found = self._node.machine.query(GetAutopilot(), ALLOW_ALL).value
-        return found if isinstance(found, AutopilotInfo) else AutopilotInfo(Autopilot())
+        autopilot = self._node.machine.query(GetAutopilot(), ALLOW_ALL).value
+        return autopilot if isinstance(autopilot, AutopilotInfo) else AutopilotInfo(Autopilot())

@@ -1,22 +1,23 @@
-"""The replicated time, which the leader writes into each command, because the state must be the
-same on all servers, and so can't read a clock.
+"""Replicated time: the timestamp that the leader writes into each command, because a deterministic
+state machine can't read a clock.
 
-The time goes on from that of the last applied command, at the pace of the leader's monotonic clock.
-It approaches the leader's wall clock by at most one percent: if that is 60 s ahead, it takes 100
-minutes to catch up. So one wrong clock can neither stop the time nor make it jump. It is in
+The time continues from the last applied command at the rate of the leader's monotonic clock. It
+slews toward the leader's wall clock by at most one percent, so a 60 s offset takes 100 minutes to
+close. One wrong clock can therefore neither stop the time nor make it jump. The time is in
 nanoseconds and never decreases.
 
-A cluster that was founded while a clock was wrong, or had no leader for long, may be days away from
-the true date. `Calendar` says which dates are over all the same.
+If a cluster was bootstrapped with a wrong clock, or was leaderless for long, its time may be off by
+days. `Calendar` decides which dates have passed despite that.
 """
 
 _SLEW = 0.01
 _STEP_SECONDS = 0.001
-"""Least step of the time. Within one step, all commands get the same time."""
+"""Granularity of the time. All commands within one step get the same timestamp."""
 DOUBTED_SECONDS = 60.0
-"""Difference between replicated time and clocks from which on dates follow the clocks."""
+"""Offset between replicated time and wall clocks above which dates follow the clocks."""
 _JUMP_SECONDS = 1.0
-"""A clock that changes its distance to the replicated time by this much between two looks was set."""
+"""If a clock's offset from the replicated time changes by this much between checks, the clock was
+set."""
 
 
 class StateTime:
@@ -41,10 +42,12 @@ class StateTime:
 
 
 class Calendar:
-    """Says which dates are over, such as the ends of tokens, during one term of a leader. The
-    replicated time tells that while it agrees with the clocks, and the clocks if they differ by
-    more than a minute. For the first minute both must agree: a host may set its clock some time
-    after its start."""
+    """Decides which dates, such as token expiry times, have passed during one leader's term.
+
+    It uses the replicated time, or the wall clocks if they differ from it by more than a minute.
+    During the first minute both must agree, because a host may set its clock some time after
+    booting.
+    """
 
     def __init__(self) -> None:
         self._since: float | None = None
@@ -59,8 +62,8 @@ class Calendar:
         return time if abs(clocks - time) <= DOUBTED_SECONDS * 1e9 else clocks
 
     def over(self, time: int, now: float, wall: float) -> int:
-        """Return the date up to which all dates are over. `time` is the replicated time, `wall`
-        what most servers' clocks show."""
+        """Return the latest date that has definitely passed. `time` is the replicated time, and
+        `wall` the time on the majority of the servers' clocks."""
         lag, before = wall - time / 1e9, self._lag
         self._lag = lag
         if abs(lag) <= DOUBTED_SECONDS:

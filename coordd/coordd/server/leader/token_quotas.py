@@ -1,8 +1,8 @@
-"""Limit how many clients, sessions and events one token may have, so that one program can't use up
-the places of all others. No input or output.
+"""Per-token quotas on clients, sessions and events, so that one program can't starve the others. No
+I/O.
 
-The leader counts in its memory. A new leader begins with the sessions that the state knows. The
-total of all tokens is always known.
+The leader counts in memory. A new leader starts from the sessions in the state. The total over all
+tokens is always known.
 """
 
 from collections import Counter, deque
@@ -21,16 +21,16 @@ T = TypeVar("T", int, str)
 
 
 class Shares(Generic[T]):
-    """Places in a table of the state, each taken under an ID."""
+    """Per-token quota on the rows of one state table, tracked by ID."""
 
     def __init__(self, maximum: int, what: str) -> None:
         self._places = Places(maximum, what)
         self._owners: dict[T, str] = {}
-        """The accessor of the token that took each place, by ID."""
+        """The accessor of the token that owns each ID."""
 
     def take(self, ids: Collection[T], accessor: str, taken: int) -> None:
-        """Take places for new IDs of a token without operator:write. `taken` is the number that the
-        state has. Raises: BusyError."""
+        """Acquire slots for new IDs of a token without operator:write. `taken` is the number of
+        rows in the state. Raises: BusyError."""
         new = [one for one in ids if one not in self._owners]
         if not new:
             return  # the request is a repetition
@@ -48,7 +48,7 @@ class Shares(Generic[T]):
             self.left(gone)
 
     def begin(self, owners: Mapping[T, str]) -> None:
-        """Begin anew with the owners that the state knows."""
+        """Reset the owners to those recorded in the state."""
         self.sync(())
         self._places.taken = 0
         with suppress(BusyError):  # there are more than are allowed now
@@ -58,7 +58,8 @@ class Shares(Generic[T]):
 
 
 class EventShares:
-    """Shares of the last `maximum` events: one token must not replace them all unread."""
+    """Per-token quota on the last `maximum` events, so that one token can't evict them all before
+    they are read."""
 
     def __init__(self, maximum: int) -> None:
         self._maximum = maximum

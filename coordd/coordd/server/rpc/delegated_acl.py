@@ -1,16 +1,18 @@
-"""What tokens may do in a group, whose own state has none. The server of the first cluster on the same
-host says it. A group's server is a child of that server, and asks over the pipe between them:
+"""Token resolution for Raft groups, whose own state has no tokens.
 
-    Read(ResolveToken(), "stale")         what the state beside this server knows of a token
+A group's server is a child of the root cluster's server on the same host, and queries it over a
+pipe:
+
+    Read(ResolveToken(), "stale")         resolve a token in the parent's local state
     Read(ResolveToken(), "consistent")    the same before a denial: that state may lack a new policy
 
-An answer counts for `KEPT_SECONDS`. While it is used, it is renewed after half of them. Requests wait
-here until their token is known, about a millisecond. If nothing is told in time, they are sent to
-another server, and this one hands leadership over (`root_link.py`).
+A result is cached for `KEPT_SECONDS`, and refreshed after half that time while in use. Requests
+wait here for about a millisecond until their token is resolved. On a timeout they are redirected to
+another server, and this server transfers leadership (`root_link.py`).
 
-One connection has a share of the bytes that may wait, and so have all tokens together that were not
-valid before. Only `_AT_ONCE` questions are under way, so that strangers with many wrong tokens don't
-hold up the first cluster. The connections take turns to ask.
+Waiting requests have a byte quota per connection, and one for all tokens not previously seen as
+valid. At most `_AT_ONCE` lookups are in flight, so unauthenticated clients can't overload the root
+cluster with invalid tokens. Connections are served round-robin.
 """
 
 from collections import OrderedDict
@@ -29,27 +31,27 @@ from coordd.transport.pipe import Pipe
 KEPT_SECONDS = 5.0
 _RENEWED_AFTER_SECONDS = KEPT_SECONDS / 2
 _IN_VAIN_SECONDS = 0.5
-"""How long it counts that a token is not valid, or that nothing was told of it."""
+"""How long an invalid token or a timed-out lookup is cached."""
 _ANSWER_SECONDS = 5.0
 """How long requests wait for an answer."""
 _OLDEST_STATE_MS = 3_600_000
-"""How long a server that is cut off tells what it knows. Before it has heard a leader it says
-nothing: its state may be from before access control was on."""
+"""How long a partitioned server keeps resolving tokens. Until it has heard from a leader it
+resolves none: its state may predate the enabling of ACLs."""
 _MAX_TOKENS = 1_024
 _AT_ONCE = 64
 _MAX_WAITING_BYTES, _MIN_BYTES = 32 * 1024 * 1024, 1_024
 _OF_CONNECTION = Share(1 / 16, "over this connection")
-"""Enough for the largest frame. A request that is larger in memory takes the whole share."""
+"""Enough for the largest frame. A request that is larger in memory takes the whole quota."""
 _OF_UNKNOWN = Share(1 / 2, "with tokens that are not known yet")
 
 Then = Callable[[], None]
-"""Called when the rights of a token are known, or when waiting longer is in vain."""
+"""Called when a token is resolved, or the lookup has timed out."""
 
 
 class _Told(NamedTuple):
     at: float
     is_known: bool
-    """False if nothing was told in time."""
+    """False if the lookup timed out."""
     rules: TokenRules | None = None
     """None if there is no such token."""
     authorizer: Authorizer = DENY_ALL
@@ -58,31 +60,31 @@ class _Told(NamedTuple):
 class _Question(NamedTuple):
     token: str
     surely: bool
-    """Whether the answer must have everything that was acknowledged before."""
+    """Whether the lookup must be linearizable."""
 
 
 class _OpenQuestion(NamedTuple):
     at: float
     waiting: list[tuple[Caller, int, Then]]
-    """The shares and the size of each request that waits, and what to do then."""
+    """The caller, size and callback of each waiting request."""
 
 
 class DelegatedAcl:
-    """The rights of the first cluster's tokens, as one server of a group knows them."""
+    """A Raft group server's cache of the root cluster's token permissions."""
 
     def __init__(self, pipe: Pipe, clock: Callable[[], float]) -> None:
-        """Create them. `pipe` leads to the first cluster's server."""
+        """Initialize. `pipe` is connected to the root cluster's server."""
         self.pipe = pipe
         self.is_sure = False
-        """Whether a denial is the last word. That is so only for requests that have waited for a
-        sure answer, while they go on."""
+        """Whether a denial is final. True only while resuming requests that waited for a
+        linearizable lookup."""
         self.clock = clock
         self._valid: OrderedDict[str, _Told] = OrderedDict()
         self._others: OrderedDict[str, _Told] = OrderedDict()
-        """What was told of tokens that are not valid. They push out no valid ones."""
+        """Cached results for invalid tokens, kept apart so that they can't evict valid ones."""
         self._next: dict[bytes, dict[_Question, _OpenQuestion]] = {}
-        """Questions that were not sent yet, by connection. An answer under way may lack what the
-        next request must know, so only these are shared."""
+        """Unsent lookups, by connection. Only these are shared between requests, because a lookup
+        in flight may be too stale for a new request."""
         self._under_way: dict[int, tuple[_Question, _OpenQuestion]] = {}
         self._number = 0
         self._heard_at = clock()
@@ -90,26 +92,27 @@ class DelegatedAcl:
 
     @property
     def is_silent(self) -> bool:
-        """Return whether nothing was told for so long that rights are forgotten."""
+        """Return whether the parent has been silent for so long that cached permissions have
+        expired."""
         return self.clock() - self._heard_at > KEPT_SECONDS
 
     def of(self, token: str) -> tuple[str, Authorizer] | None:
         """Return the accessor of a token and what it may do, or None if there is no such token.
         Raises: NoLeaderError if that is not known."""
-        told = self._valid.get(token) or self._others.get(token)
+        cached = self._valid.get(token) or self._others.get(token)
         # A request may have waited for something else since its token was known.
-        if told is None or not told.is_known or self.clock() - told.at > KEPT_SECONDS + _ANSWER_SECONDS:
+        if cached is None or not cached.is_known or self.clock() - cached.at > KEPT_SECONDS + _ANSWER_SECONDS:
             raise nothing_told()
-        return (told.rules.accessor, told.authorizer) if told.rules is not None else None
+        return (cached.rules.accessor, cached.authorizer) if cached.rules is not None else None
 
     def rules(self, token: str) -> TokenRules:
-        """Return what was told of a valid token."""
+        """Return the cached rules of a valid token."""
         rules = self._valid[token].rules
         assert rules is not None
         return rules
 
     def knows(self, token: str, connection: bytes = b"", then: Then | None = None, size: int = 0) -> bool:
-        """Return whether a request of this `size` can go on. If not, `then` is called later.
+        """Return whether a request of this `size` can proceed. If not, `then` is called later.
         Raises: BusyError."""
         now, valid = self.clock(), self._valid.get(token)
         if valid is not None and now - valid.at <= KEPT_SECONDS:
@@ -125,20 +128,20 @@ class DelegatedAcl:
     def ask(
         self, token: str, connection: bytes = b"", then: Then | None = None, size: int = 0, *, surely: bool = True
     ) -> None:
-        """Ask for the rights of a token, and then call `then`. Raises: BusyError."""
+        """Look up a token's permissions, then call `then`. Raises: BusyError."""
         caller: Caller = ((_OF_CONNECTION, connection),)
         if then is not None:
             caller += () if token and token in self._valid else ((_OF_UNKNOWN, ""),)
             size = min(max(size, _MIN_BYTES), int(_OF_CONNECTION.part * _MAX_WAITING_BYTES))
             self._places.take(caller, size)
         questions = self._next.setdefault(connection, {})
-        asked = questions.setdefault(_Question(token, surely), _OpenQuestion(self.clock(), []))
+        lookup = questions.setdefault(_Question(token, surely), _OpenQuestion(self.clock(), []))
         if then is not None:
-            asked.waiting.append((caller, size, then))
+            lookup.waiting.append((caller, size, then))
         self._send()
 
     def take_in(self) -> None:
-        """Take in the answers. To be called when the pipe is readable."""
+        """Handle the parent's replies. Call this when the pipe is readable."""
         for frame in self.pipe.receive():
             reply = decode_reply(frame)
             if (found := self._under_way.pop(reply.id, None)) is not None:
@@ -146,7 +149,7 @@ class DelegatedAcl:
         self._send()
 
     def tick(self) -> None:
-        """End the waits that have taken too long."""
+        """Time out overdue lookups."""
         self.knows("")  # so `is_silent` is known without requests, too
         late = self.clock() - _ANSWER_SECONDS
         for number in [number for number, (_, asked) in self._under_way.items() if asked.at <= late]:
@@ -158,7 +161,7 @@ class DelegatedAcl:
         self._send()
 
     def _send(self) -> None:
-        """Ask the next questions, if there is room for them."""
+        """Send queued lookups, up to the in-flight limit."""
         self.pipe.flush()
         while self._next and len(self._under_way) < _AT_ONCE:
             connection, questions = next(iter(self._next.items()))
@@ -175,7 +178,7 @@ class DelegatedAcl:
             self._under_way[self._number] = question, questions.pop(question)
 
     def _answered(self, question: _Question, asked: _OpenQuestion, body: ReplyBody | None) -> None:
-        """Take in an answer, or None for none in time, and go on with what waits."""
+        """Handle a reply (None for a timeout), and resume the waiting requests."""
         token, told = question.token, _told(body, self.clock())
         if told.is_known:
             self._heard_at = told.at

@@ -1,8 +1,8 @@
-"""Limits on the size of requests, and on the memory of requests that wait.
+"""Limits on request size, and on the memory held by waiting requests.
 
-A request that waits takes one place of a `Quota`. The first `FREE_BYTES` of its memory are covered
-by that place. The rest counts against a byte limit that has the same shares, so a few large
-requests can't fill the server and don't keep small ones out.
+A waiting request takes one quota slot, which covers its first `FREE_BYTES` of memory. The rest
+counts against a byte quota that is divided in the same way. So a few large requests can neither
+exhaust the server's memory nor starve small ones.
 """
 
 from collections.abc import Iterable, Iterator
@@ -26,18 +26,18 @@ _SMALL_FRAME_BYTES = 96
 """A frame up to this size is not measured: decoded, it takes about `FREE_BYTES` at most."""
 
 Standing: TypeAlias = Literal["stranger", "known", "management"]
-"""How far a client is trusted. With ACLs on, a "stranger" is a client without a valid token."""
+"""A client's trust level. With ACLs enabled, "stranger" means an unauthenticated client."""
 
 
 class Quota(Places):
-    """Places for waiting requests, limited in number and in bytes."""
+    """A quota for waiting requests, by count and by bytes."""
 
     def __init__(self, maximum: int, what: str) -> None:
         super().__init__(maximum, what)
         self._bytes = Places(MAX_BYTES, f"bytes in {what}")
 
     def acquire(self, caller: Caller, size: int, *, trusted: bool = False) -> None:
-        """Take a place for a request with `size` bytes in memory. Raises: BusyError."""
+        """Acquire a slot for a request that holds `size` bytes of memory. Raises: BusyError."""
         self.take(caller, trusted=trusted)
         if size > FREE_BYTES:
             try:
@@ -53,7 +53,8 @@ class Quota(Places):
 
 
 def caller_of(waiter: Waiter, token: str, standing: Standing) -> Caller:
-    """Return the shares that a request counts against. Unauthenticated clients have one together."""
+    """Return the caller whose quotas a request counts against. Unauthenticated clients share one
+    quota."""
     connection = OF_CONNECTION, waiter.connection
     if standing == "management":
         return (connection,)

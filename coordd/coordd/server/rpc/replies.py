@@ -1,4 +1,4 @@
-"""The clients that wait for an answer, and the interface through which answers are sent."""
+"""Waiting clients, and the interface for replying to them."""
 
 from collections.abc import Callable, Collection, Iterator
 from typing import Generic, NamedTuple, Protocol, TypeVar
@@ -10,7 +10,7 @@ from coordd.messages.client import Error, ReplyBody
 T = TypeVar("T")
 
 _MAX_TEXT = 4096
-"""Greatest length of an error's text, in characters. It may quote a long request."""
+"""Maximum length of an error message in characters, since it may quote a long request."""
 
 
 class Waiter(NamedTuple):
@@ -21,7 +21,7 @@ class Waiter(NamedTuple):
     deadline: float
     """Monotonic seconds after which the client no longer waits."""
     authorizer: Authorizer | None = None
-    """Decides what the client may see of a transaction's answer."""
+    """Filters the result of a transaction for this client."""
     audit: Callable[[ReplyBody], None] | None = None
     """Called with each answer, to log it."""
     then: Callable[[ReplyBody], None] | None = None
@@ -35,7 +35,7 @@ class Waiter(NamedTuple):
 
 
 class Waits(Generic[T]):
-    """What clients wait for, by their connections and the ids of their requests."""
+    """Pending requests, by connection and request ID."""
 
     def __init__(self) -> None:
         self._of: dict[bytes, dict[int, T]] = {}
@@ -52,7 +52,7 @@ class Waits(Generic[T]):
         return self._of.keys()
 
     def add(self, waiter: Waiter, one: T) -> T | None:
-        """Returns what the same id stood for before."""
+        """Add an entry, and return the one that it replaces."""
         of_client = self._of.setdefault(waiter.connection, {})
         earlier, of_client[waiter.request] = of_client.get(waiter.request), one
         return earlier
@@ -69,7 +69,7 @@ class Waits(Generic[T]):
 
 
 class Answers(Protocol):
-    """The way to clients: the client socket, or a list in a test."""
+    """Sends replies to clients: through the client socket, or to a list in tests."""
 
     def answer(self, waiter: Waiter, body: ReplyBody) -> bool:
         """Send an answer. Returns False if the client is gone or reads too slowly."""

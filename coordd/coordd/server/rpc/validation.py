@@ -1,9 +1,9 @@
-"""Check texts in commands and requests that are parsed later, such as regular expressions,
-templates, JSON, and the addresses and keys of servers.
+"""Validate strings that are parsed later: regular expressions, templates, JSON, and server
+addresses and keys.
 
-The leader checks them before it proposes a command. An unreadable text would otherwise cause an
-error on every server and agent that meets it. The state doesn't check them, because servers of
-different versions might come to different results.
+The leader validates them before proposing a command. Otherwise a malformed string would cause an
+error on every server and agent that reads it. The state machine doesn't validate them, because
+different versions might disagree.
 """
 
 from collections.abc import Callable, Mapping
@@ -33,7 +33,7 @@ from coordd.transport.security import check_key
 
 
 def require_readable(command: Command | None) -> None:
-    """Raise InvalidError if a text in the command can't be parsed."""
+    """Raise InvalidError if a string in the command can't be parsed."""
     if judge := _JUDGES.get(type(command)):
         judge(command)
 
@@ -106,7 +106,8 @@ def _remote(command: JoinDatacenter | RenewDatacenter) -> None:
 
 
 def _require_object(what: str, text: str) -> None:
-    """Raise InvalidError unless the text is a JSON object or "", for answers in JSON contain it."""
+    """Raise InvalidError unless the string is a JSON object or "". It is embedded in JSON
+    responses."""
     if is_nested_deeply(text):
         raise InvalidError(f"{what} has more than {MAX_DEPTH} levels")
     try:
