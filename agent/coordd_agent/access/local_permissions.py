@@ -145,7 +145,7 @@ def visible(authorizer: Authorizer, reply: ReplyBody) -> ReplyBody:
         case Checks(checks=checks):
             value = Checks(_of_checks(authorizer, checks))
         case Registered(services=services):
-            value = Registered(tuple(one for one in services if may_see_service(authorizer, one.service.name)))
+            value = Registered(tuple(row for row in services if may_see_service(authorizer, row.service.name)))
         case _:
             return reply
     return ReadResult(reply.index, value, filtered=value != reply.value)

@@ -174,7 +174,9 @@ def _for_dns(value: Health | Catalog | ServiceNames | Nodes) -> Health | Catalog
     if isinstance(value, Catalog):
         return Catalog(tuple(CatalogEntry(entry.node, (), ()) for entry in value.entries))
     if isinstance(value, Health):
-        return Health(tuple(HealthEntry(one.node, one.service, tuple(map(_bare, one.checks))) for one in value.entries))
+        return Health(
+            tuple(HealthEntry(entry.node, entry.service, tuple(map(_bare, entry.checks))) for entry in value.entries)
+        )
     return value
 
 

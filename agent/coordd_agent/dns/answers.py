@@ -82,9 +82,9 @@ class Resolution:
         self.ending = self.zone if isinstance(self.lookup, ReverseLookup) else self.owner[-len(self.zone) :]
 
     def answer(self) -> DnsAnswer:
-        made = self._answer()
-        made.shuffled = self.shuffled and bool(made.records)
-        return made
+        answer = self._answer()
+        answer.shuffled = self.shuffled and bool(answer.records)
+        return answer
 
     def _answer(self) -> DnsAnswer:
         lookup = self.lookup
@@ -199,13 +199,13 @@ class Resolution:
         nodes = self.views.nodes()
         if nodes is None:
             return DnsAnswer(SERVFAIL)
-        known = (*nodes, *(one.node for one in self.views.servers()))
+        known = (*nodes, *(server.node for server in self.views.servers()))
         target = next((self._node_name(node) for node in known if make.ip_of(node.address) == lookup.address), None)
         if target is None:
             services = self.views.at(str(lookup.address))
             if services is None:
                 return DnsAnswer(SERVFAIL)
-            target = next((self._name_here(f"{one.service}.service") for one in services), None)
+            target = next((self._name_here(f"{instance.service}.service") for instance in services), None)
         if target is None:
             return self._nobody()
         # Consul returns the PTR record for every type of question.
@@ -241,7 +241,7 @@ class Resolution:
         known = self.views.service(lookup.service, lookup.mesh)
         if known is None:
             return None
-        chosen = [one for one, reason in select(known, lookup.tag, self.settings) if not reason]
+        chosen = [instance for instance, reason in select(known, lookup.tag, self.settings) if not reason]
         if not chosen and not lookup.datacenter:
             for target in dict.fromkeys(target for instance in known for target in instance.failover):
                 instances = self._backup(lookup, target)
@@ -265,16 +265,16 @@ class Resolution:
 
     def _chosen(self, lookup: QueryLookup) -> _Chosen | None:
         """Return the instances that a prepared query chooses, or None if a view is missing."""
-        found = self.views.prepared(lookup.query)
-        if not found:
-            return None if found is None else _Chosen([], 0)
-        verdicts = self.views.judged(found[0], lookup.datacenter)
+        prepared = self.views.prepared(lookup.query)
+        if not prepared:
+            return None if prepared is None else _Chosen([], 0)
+        verdicts = self.views.judged(prepared[0], lookup.datacenter)
         if verdicts is None:
             return None
-        query = found[0].query
+        query = prepared[0].query
         chosen = [instance for instance, reason in verdicts if not reason]
         if not chosen and (query.datacenters or query.nearest_datacenters):
-            remote = self._fail_over(found[0], lookup.datacenter)
+            remote = self._fail_over(prepared[0], lookup.datacenter)
             if remote is None:
                 return None
             chosen = remote
@@ -310,21 +310,21 @@ class Resolution:
         node = self.views.node(name)
         if not node and is_part_of_id(name):
             listed = self.views.nodes(name if is_id(name) else "") or ()
-            found = of_id(listed, name, lambda one: one.id)
-            node = (found,) if found else node
+            matched = of_id(listed, name, lambda candidate: candidate.id)
+            node = (matched,) if matched else node
         if not node:
-            servers = (one.node for one in self.views.servers())
-            return tuple(one for one in servers if one.name.lower() == name)[:1] or node
+            servers = (server.node for server in self.views.servers())
+            return tuple(server for server in servers if server.name.lower() == name)[:1] or node
         return node
 
     # --- records ------------------------------------------------------------------------------------------------------
 
     def _srv_records(self, instances: list[Instance], ttl: int) -> list[Record]:
         records, seen = [], set()
-        for one in instances:
-            port = service_port(one, self._wan)
-            target, address = self._srv_target(one)
-            identity = (one.node.name, address, port)
+        for instance in instances:
+            port = service_port(instance, self._wan)
+            target, address = self._srv_target(instance)
+            identity = (instance.node.name, address, port)
             if identity in seen or target is None:
                 continue
             seen.add(identity)
@@ -334,11 +334,11 @@ class Resolution:
             else:
                 _, *known = self._alias(target, address, ttl, depth=0)
                 additional = [rr for rr in known if rr.type != TXT]
-            node_name = self._node_name(one.node)
+            node_name = self._node_name(instance.node)
             if self.settings.node_meta_txt and node_name is not None:
-                additional += make.txt_records(node_name, one.node.meta, ttl)
-            srv = make.srv_record(self.owner, one.weight, port, target, ttl)
-            records.append(Record(srv, tuple(additional), one))
+                additional += make.txt_records(node_name, instance.node.meta, ttl)
+            srv = make.srv_record(self.owner, instance.weight, port, target, ttl)
+            records.append(Record(srv, tuple(additional), instance))
             if len(records) == MAX_TCP_SRV_ANSWERS:
                 break
         return records
@@ -373,14 +373,14 @@ class Resolution:
         records: dict[bytes, Record] = {}
         hosts: list[tuple[str, Instance]] = []
         wan = self._wan
-        for one in instances:
-            address = self._own_address(owner, one, qtype) or node_address(one.node, qtype, wan)
+        for instance in instances:
+            address = self._own_address(owner, instance, qtype) or node_address(instance.node, qtype, wan)
             ip = make.ip_of(address)
             if ip is None:
-                hosts += [(address, one)] if make.host_name(address) else []
+                hosts += [(address, instance)] if make.host_name(address) else []
             elif _fits(ip, qtype):
                 record = make.address_record(owner, ip, ttl)
-                records.setdefault(record.data, Record(record, instance=one))
+                records.setdefault(record.data, Record(record, instance=instance))
         if records or not hosts:
             return list(records.values())[: self.settings.a_record_limit or None]
         host, first = hosts[0]
@@ -434,16 +434,16 @@ class Resolution:
         if isinstance(lookup, AddressLookup) and lookup.address is not None:
             return [make.address_record(name, lookup.address, ttl)]
         if isinstance(lookup, NodeLookup) and (node := self._find_node(lookup.node)):
-            found = [record.rr for record in self._node_address(name, node[0], qtype, ttl, depth)]
-            text = make.txt_records(name, node[0].meta, ttl) if found and self.settings.node_meta_txt else ()
-            return [*found, *text]
+            addresses = [record.rr for record in self._node_address(name, node[0], qtype, ttl, depth)]
+            text = make.txt_records(name, node[0].meta, ttl) if addresses and self.settings.node_meta_txt else ()
+            return [*addresses, *text]
         return []
 
     def _name_servers(self) -> tuple[list[ResourceRecord], list[ResourceRecord]]:
         """Return the NS records of up to three servers, and their addresses. As with Consul, these
         are servers of this datacenter, whichever the name belongs to."""
         self._look_at("")
-        servers = [one.node for one in self.views.servers()]
+        servers = [server.node for server in self.views.servers()]
         self.rng.shuffle(servers)
         self.shuffled |= len(servers) > 1
         ttl = self.settings.node_ttl_s

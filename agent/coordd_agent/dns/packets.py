@@ -127,7 +127,7 @@ def pack(question: Question, answer: DnsAnswer, settings: DnsSettings, transport
         if size == _MIN_UDP and answer.choice and len(records) > settings.udp_answer_limit:
             # As Consul does: an answer that is cut anyway must also fit if another server forwards it uncompressed.
             plain = True
-            first_address = next((number for number, one in enumerate(records, 1) if one.rr.type != CNAME), 0)
+            first_address = next((number for number, record in enumerate(records, 1) if record.rr.type != CNAME), 0)
             records = _with_addresses_alone(records[: max(settings.udp_answer_limit, first_address)])
     body, kept = _fit(lambda: _Message(question, settings.compression), answer, records, room, plain, bool(opt))
     lost = kept < len(answer.records) and transport is not Transport.TCP
@@ -219,9 +219,9 @@ def _plain_size(rr: ResourceRecord) -> int:
 
 def _flags(question: Question, answer: DnsAnswer, cut: bool, recursion: bool) -> bytes:
     # Copy the client's flags RD and CD. As in Consul, RD is not copied from a NOTIFY.
-    asked = question.flags & (0x0010 if question.opcode == NOTIFY else 0x0110)
+    echoed_flags = question.flags & (0x0010 if question.opcode == NOTIFY else 0x0110)
     own = 0x8000 | answer.authoritative << 10 | cut << 9 | recursion << 7
-    return (own | question.opcode << 11 | asked | answer.rcode).to_bytes(2, "big")
+    return (own | question.opcode << 11 | echoed_flags | answer.rcode).to_bytes(2, "big")
 
 
 def _opt(question: Question, answer: DnsAnswer) -> bytes:

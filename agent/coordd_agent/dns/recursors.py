@@ -31,9 +31,11 @@ _RETRY_S = 5
 class Recursors:
     def __init__(self, settings: DnsSettings) -> None:
         self._settings = settings
-        self._servers = [split_address(one if _has_port(one) else _with_port(one)) for one in settings.recursors]
-        self._networks = [ipaddress.ip_network(one) for one in settings.recursion_networks]
-        self.serves_other_hosts = not all(one.is_loopback for one in self._networks)
+        self._servers = [
+            split_address(address if _has_port(address) else _with_port(address)) for address in settings.recursors
+        ]
+        self._networks = [ipaddress.ip_network(network) for network in settings.recursion_networks]
+        self.serves_other_hosts = not all(network.is_loopback for network in self._networks)
         self._under_way: dict[tuple[bytes, bool], asyncio.Task[bytes | None]] = {}
         self._hosts: dict[HostLookup, tuple[float, float, tuple[ResourceRecord, ...]]] = {}
         """The records of each host, with the start and end of their validity."""
@@ -58,7 +60,7 @@ class Recursors:
         """Return a host's unexpired records, () if it has none, or None on a cache miss."""
         now = time.monotonic()
         since, until, records = self._hosts.get(lookup, (0.0, 0.0, ()))
-        return tuple(one._replace(ttl=one.ttl - int(now - since)) for one in records) if until > now else None
+        return tuple(record._replace(ttl=record.ttl - int(now - since)) for record in records) if until > now else None
 
     async def learn(self, lookups: Iterable[HostLookup]) -> None:
         await asyncio.gather(*map(self._learn, lookups))
@@ -69,7 +71,7 @@ class Recursors:
         records = _addresses(reply, 12 + len(question))[:_MAX_HOST_RECORDS] if reply else []
         while len(self._hosts) >= _MAX_HOSTS:
             del self._hosts[next(iter(self._hosts))]
-        valid_s = max(1, min((one.ttl for one in records), default=_RETRY_S))
+        valid_s = max(1, min((record.ttl for record in records), default=_RETRY_S))
         now = time.monotonic()
         self._hosts[lookup] = now, now + valid_s, tuple(records)
 
@@ -81,10 +83,10 @@ class Recursors:
         if self._settings.recursor_strategy == "random":
             random.shuffle(servers)
         for server in servers:
-            asked = secrets.token_bytes(2) + packet[2:]
+            outgoing = secrets.token_bytes(2) + packet[2:]
             try:
                 async with asyncio.timeout(self._settings.recursor_timeout_ms / 1000):
-                    reply = await (_over_tcp if over_tcp else _over_udp)(server, asked, question)
+                    reply = await (_over_tcp if over_tcp else _over_udp)(server, outgoing, question)
             except (OSError, TimeoutError):
                 continue
             if reply[3] & 15 in (NOERROR, NXDOMAIN):
@@ -170,7 +172,7 @@ def _with_port(server: str) -> str:
 
 def _addresses(reply: bytes, offset: int) -> list[ResourceRecord]:
     """Return the CNAME, A and AAAA records of the answer, or none if it is malformed."""
-    found = []
+    records = []
     try:
         for _ in range(int.from_bytes(reply[6:8], "big")):
             owner, offset = _name(reply, offset)
@@ -179,12 +181,12 @@ def _addresses(reply: bytes, offset: int) -> list[ResourceRecord]:
             start, offset = offset + 10, offset + 10 + int.from_bytes(reply[offset + 8 : offset + 10], "big")
             data = reply[start:offset]
             if kind == CNAME:
-                found.append(ResourceRecord(owner, kind, ttl, b"", _name(reply, start)[0]))
+                records.append(ResourceRecord(owner, kind, ttl, b"", _name(reply, start)[0]))
             elif len(data) == {A: 4, AAAA: 16}.get(kind):
-                found.append(ResourceRecord(owner, kind, ttl, data))
+                records.append(ResourceRecord(owner, kind, ttl, data))
     except (IndexError, ValueError):
         return []
-    return found
+    return records
 
 
 def _name(message: bytes, offset: int) -> tuple[Name, int]:

@@ -144,19 +144,19 @@ class Resolver:
         if self._source.fresh() and (ready := self._rng.choice(self.packed[transport].take(question.key))):
             self.gave(1, question.key, transport)
             return packet[:2] + ready
-        made, views = self._answer(question, _other_host(client, transport))
+        answer, views = self._answer(question, _other_host(client, transport))
         if views.missing or views.missing_hosts:
             missing, hosts = frozenset(views.missing), frozenset(views.missing_hosts)
             return Waiting(packet, question, transport, client, missing, hosts)
-        if made.elsewhere and self._recursors is not None and self._recursors.serve(client):
+        if answer.elsewhere and self._recursors is not None and self._recursors.serve(client):
             return Waiting(packet, question, transport, client, pass_on=True)
-        return packet[:2] + self._finish(question, made, views, transport)
+        return packet[:2] + self._finish(question, answer, views, transport)
 
     async def complete(self, waiting: Waiting) -> bytes:
         if waiting.pass_on and self._recursors is not None:
             return await self._pass_on(waiting, self._recursors)
         other_host = _other_host(waiting.client, waiting.transport)
-        made, views = DnsAnswer(SERVFAIL), self._views()
+        answer, views = DnsAnswer(SERVFAIL), self._views()
         missing, hosts = waiting.missing, waiting.hosts
         # An answer names only the first instance with a host name, so each round must pick the same one.
         seed = self._rng.random()
@@ -177,13 +177,13 @@ class Resolver:
                 began = loop.time()
                 await self._recursors.learn(hosts)
                 deadline += loop.time() - began
-            made, views = self._answer(waiting.question, other_host, seed)
+            answer, views = self._answer(waiting.question, other_host, seed)
             if not ((in_time and views.missing - missing) or views.missing_hosts - hosts):
                 break
             missing, hosts = frozenset(views.missing), frozenset(views.missing_hosts)
-        if made.elsewhere and self._recursors is not None and self._recursors.serve(waiting.client):
+        if answer.elsewhere and self._recursors is not None and self._recursors.serve(waiting.client):
             return await self._pass_on(waiting, self._recursors)
-        return waiting.packet[:2] + self._finish(waiting.question, made, views, waiting.transport)
+        return waiting.packet[:2] + self._finish(waiting.question, answer, views, waiting.transport)
 
     async def _pass_on(self, waiting: Waiting, recursors: Recursors) -> bytes:
         self.counters.passed_on += 1
@@ -205,8 +205,8 @@ class Resolver:
         reply = self.reply(packet, Transport.LOOPBACK, "127.0.0.1")
         if isinstance(reply, Waiting) and not reply.pass_on:
             await self.complete(reply)
-        made, views = self._answer(question)
-        return trace(question, made, views, self.settings, self._source.ages())
+        answer, views = self._answer(question)
+        return trace(question, answer, views, self.settings, self._source.ages())
 
     def _views(self) -> Views:
         return Views(self._source, self._shapes, self._recursors.known if self._recursors else None, self._overlay)
@@ -217,8 +217,8 @@ class Resolver:
         views = self._views()
         rng = self._rng if seed is None else random.Random(seed)  # noqa: S311  spreads load, guards nothing
         try:
-            asked = Resolution(question, views, self.settings, rng, time.time(), self._here, client)
-            return asked.answer(), views
+            resolution = Resolution(question, views, self.settings, rng, time.time(), self._here, client)
+            return resolution.answer(), views
         except Exception:
             self._failed(question)
             views.missing.clear()

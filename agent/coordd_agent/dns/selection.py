@@ -18,7 +18,10 @@ class JudgedInstance(NamedTuple):
 
 def select(instances: Sequence[Instance], tag: str, settings: DnsSettings) -> list[JudgedInstance]:
     tags = _wanted_tags(instances, tag, settings)
-    verdicts = [JudgedInstance(one, _tag_fault(one, tags) or _health_fault(one, settings)) for one in instances]
+    verdicts = [
+        JudgedInstance(instance, _tag_fault(instance, tags) or _health_fault(instance, settings))
+        for instance in instances
+    ]
     if settings.min_answered_percent:
         return _with_floor(verdicts, tags, settings)
     return verdicts
@@ -27,25 +30,27 @@ def select(instances: Sequence[Instance], tag: str, settings: DnsSettings) -> li
 def in_order(instances: list[Instance], settings: DnsSettings, here: Location, rng: random.Random) -> list[Instance]:
     rng.shuffle(instances)
     if here.zone or here.region:
-        instances.sort(key=lambda one: distance(here, one.later, one.node.meta.get(settings.zone_key, "")))
+        instances.sort(
+            key=lambda instance: distance(here, instance.later, instance.node.meta.get(settings.zone_key, ""))
+        )
     return instances
 
 
 def nearest_first(instances: list[Instance], places: Mapping[str, Coordinate], node: str) -> list[Instance]:
     """Sort the instances by distance: those on `node` itself first, those with an unknown position last."""
     seconds = seconds_from(node, places)
-    return sorted(instances, key=lambda one: seconds(one.node.name))
+    return sorted(instances, key=lambda instance: seconds(instance.node.name))
 
 
 def has_longer_tag(instances: Sequence[Instance], tag: str) -> bool:
     """Return whether an instance has a tag such as `a.b` for `b`, and so a name below that of `tag`."""
-    return any(known.endswith(f".{tag}") for one in instances for known in one.tags)
+    return any(known.endswith(f".{tag}") for instance in instances for known in instance.tags)
 
 
 def _wanted_tags(instances: Sequence[Instance], tag: str, settings: DnsSettings) -> tuple[str, ...]:
     """Return the tags that an instance must have. The labels before a service are one tag with
     dots, as in Consul, or several tags if no instance has it."""
-    if "." in tag and settings.several_tags and not any(tag in one.tags for one in instances):
+    if "." in tag and settings.several_tags and not any(tag in instance.tags for instance in instances):
         return tuple(tag.split("."))
     return (tag,) if tag else ()
 
@@ -72,6 +77,6 @@ def _with_floor(verdicts: list[JudgedInstance], tags: tuple[str, ...], settings:
         return not one.maintenance and not _tag_fault(one, tags)
 
     answered = sum(not reason for _, reason in verdicts)
-    if answered * 100 >= settings.min_answered_percent * sum(counts(one) for one, _ in verdicts):
+    if answered * 100 >= settings.min_answered_percent * sum(counts(instance) for instance, _ in verdicts):
         return verdicts
-    return [JudgedInstance(one, "" if counts(one) else reason) for one, reason in verdicts]
+    return [JudgedInstance(instance, "" if counts(instance) else reason) for instance, reason in verdicts]

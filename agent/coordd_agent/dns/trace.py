@@ -28,10 +28,14 @@ def trace(
         parse(question.name, question.qtype, settings.domains, settings.datacenter), views, settings
     )
     instances = []
-    for one, reason in verdicts:
-        found = reason or _not_in_packet(one, answer.records, kept, maximum, limit)
-        address = one.address or one.node.address
-        instances.append(InstanceTrace(one.id, one.node.name, address, one.port, one.status, not found, found))
+    for instance, reason in verdicts:
+        omission = reason or _not_in_packet(instance, answer.records, kept, maximum, limit)
+        address = instance.address or instance.node.address
+        instances.append(
+            InstanceTrace(
+                instance.id, instance.node.name, address, instance.port, instance.status, not omission, omission
+            )
+        )
     age = ages.get(query) if query is not None else None
     return DnsTrace(
         service=query.service if query is not None else "",
@@ -50,9 +54,9 @@ def _verdicts(
     if isinstance(lookup, ServiceLookup):
         known = views.service(lookup.service, lookup.mesh) or ()
         return ServiceHealth(lookup.service, lookup.mesh), select(known, lookup.tag, settings)
-    if not isinstance(lookup, QueryLookup) or not (found := views.prepared(lookup.query)):
+    if not isinstance(lookup, QueryLookup) or not (prepared := views.prepared(lookup.query)):
         return None, ()
-    return instances_query(found[0]), views.judged(found[0], lookup.datacenter) or ()
+    return instances_query(prepared[0]), views.judged(prepared[0], lookup.datacenter) or ()
 
 
 def _not_in_packet(one: Instance, records: list[Record], kept: int, maximum: int, limit: int) -> str:

@@ -186,19 +186,19 @@ class Views:
     def servers(self) -> tuple[Instance, ...]:
         """Return the cluster's servers as instances, although they are not registered as a
         service."""
-        return tuple(_instance(server_entry(one)) for one in self._server_list() or ())
+        return tuple(_instance(server_entry(server)) for server in self._server_list() or ())
 
     def _servers_on_nodes(self) -> list[HealthEntry] | None:
         """Return the cluster's servers with the metadata of their nodes, where an agent runs."""
         servers = self._server_list()
         if servers is None:
             return None
-        found: list[HealthEntry] = []
+        entries: list[HealthEntry] = []
         for server in servers:
             node = self._look(self._there(NodeCatalog(server_name(server.id).lower())))
             known = node.entries if isinstance(node, Catalog) else ()
-            found.append(server_entry(server, known[0].node if known else None))
-        return found
+            entries.append(server_entry(server, known[0].node if known else None))
+        return entries
 
     def _server_list(self) -> tuple[ServerInfo, ...] | None:
         """Return the servers that DNS may show. Those of another datacenter are shown if the token
@@ -207,8 +207,8 @@ class Views:
             return self._source.server_list
         if not isinstance(self._look(self._there(ServiceHealth(SERVERS))), Health):
             return None
-        found: object = self._look(JoinedServers(self.datacenter))
-        return found if isinstance(found, tuple) else None
+        result: object = self._look(JoinedServers(self.datacenter))
+        return result if isinstance(result, tuple) else None
 
     def datacenters(self) -> tuple[str, ...] | None:
         """Return the names of the joined datacenters, the nearest first."""
@@ -330,7 +330,7 @@ def node_address(node: NodeView, qtype: int, wan: bool) -> str:
 
 
 def _first(tagged: Iterable[str], address: str, wan: bool) -> str:
-    return next((one for one in tagged if one and not (wan and one == address)), address)
+    return next((candidate for candidate in tagged if candidate and not (wan and candidate == address)), address)
 
 
 def _tags(qtype: int, wan: bool) -> tuple[str, ...]:

@@ -40,12 +40,12 @@ _MAX_TOLD = 16
 
 def told(method: str, address: str, request: Message | None, error: EtcdError | None) -> dict[str, Any]:
     status = http_status(error) if error is not None else 200
-    found: dict[str, Any] = {"source": address, "request": method, "status": status}
+    fields: dict[str, Any] = {"source": address, "request": method, "status": status}
     if about := " ".join(islice(_fields(request), _MAX_TOLD)) if request is not None else "":
-        found["about"] = about
+        fields["about"] = about
     if error is None:
-        return {**found, "outcome": "done"}
-    return found | failed(status, error.text, denied=is_denial(error))
+        return {**fields, "outcome": "done"}
+    return fields | failed(status, error.text, denied=is_denial(error))
 
 
 def _fields(message: Message) -> Iterator[str]:
@@ -55,5 +55,5 @@ def _fields(message: Message) -> Iterator[str]:
             text = value.decode(errors="backslashreplace") if isinstance(value, bytes) else value
             yield f"{field.name}={shortened(repr(text))}"
         elif field.message_type is not None:
-            for one in (value,) if hasattr(value, "ListFields") else value:
-                yield from _fields(one)
+            for nested in (value,) if hasattr(value, "ListFields") else value:
+                yield from _fields(nested)

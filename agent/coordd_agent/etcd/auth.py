@@ -93,9 +93,9 @@ async def _access(caller: Caller) -> TokenRules:
     """
     anonymous = copy.copy(caller)
     anonymous.token = ""
-    found = await anonymous.read(ResolveToken(), TokenRules)
-    caller.cluster.authorizers.enabled = found.enabled
-    return found
+    resolved = await anonymous.read(ResolveToken(), TokenRules)
+    caller.cluster.authorizers.enabled = resolved.enabled
+    return resolved
 
 
 async def _is_on(caller: Caller) -> bool:
@@ -172,16 +172,16 @@ async def _done(caller: Caller) -> Message:
 
 
 async def _users(caller: Caller) -> dict[str, TokenInfo]:
-    found = (await caller.read(ListTokens(), Tokens)).tokens
-    users = [one for one in found if one.details.method == USER]
-    return {one.description: one for one in sorted(users, key=lambda one: one.create_index)}
+    tokens = (await caller.read(ListTokens(), Tokens)).tokens
+    users = [token for token in tokens if token.details.method == USER]
+    return {user.description: user for user in sorted(users, key=lambda user: user.create_index)}
 
 
 async def _user(caller: Caller, name: str) -> TokenInfo:
     """Return the token of a user. Raises: EtcdError if there is no such user."""
-    if (found := (await _users(caller)).get(name)) is None:
+    if (user := (await _users(caller)).get(name)) is None:
         raise EtcdError(PRECONDITION, "etcdserver: user name not found")
-    return found
+    return user
 
 
 async def _change_user(caller: Caller, name: str, change: Callable[[TokenInfo], AclSetToken]) -> None:
@@ -224,8 +224,8 @@ async def _grant_root(caller: Caller, name: str) -> None:
 
 
 def _without_root(user: TokenInfo) -> AclSetToken:
-    kept = _with_policies(user, [one for one in user.policies if one != policy_of(ROOT)])
-    roles = [one for one in user.details.roles if one != _MANAGEMENT]
+    kept = _with_policies(user, [policy for policy in user.policies if policy != policy_of(ROOT)])
+    roles = [role for role in user.details.roles if role != _MANAGEMENT]
     return replace(kept, roles=tuple(roles), management=False)
 
 
@@ -257,7 +257,7 @@ async def _add_user(caller: Caller, request: Message) -> Message:
 async def _get_user(caller: Caller, request: Message) -> Message:
     """Return the roles of a user. Users may always ask for their own."""
     own = (await caller.read(OwnToken(), Tokens)).tokens if caller.token else ()
-    user = next((one for one in own if one.description == request.name and one.details.method == USER), None)
+    user = next((token for token in own if token.description == request.name and token.details.method == USER), None)
     roles = role_names((user or await _user(caller, request.name)).policies)
     return wire.AuthUserGetResponse(header=await caller.header(), roles=roles)
 
@@ -276,9 +276,9 @@ async def _delete_user(caller: Caller, request: Message) -> Message:
 async def _delete_tokens(caller: Caller, name: str, but: str = "") -> None:
     """Delete the tokens of a user, except `but`. A user only has several if an earlier version was
     interrupted while it changed the password."""
-    for one in (await caller.read(ListTokens(), Tokens)).tokens:
-        if one.details.method == USER and one.description == name and one.accessor != but:
-            await caller.write(AclDeleteToken(one.accessor))
+    for token in (await caller.read(ListTokens(), Tokens)).tokens:
+        if token.details.method == USER and token.description == name and token.accessor != but:
+            await caller.write(AclDeleteToken(token.accessor))
 
 
 async def _change_password(caller: Caller, request: Message) -> Message:
@@ -316,7 +316,7 @@ async def _revoke_role(caller: Caller, request: Message) -> Message:
     def revoked(user: TokenInfo) -> AclSetToken:
         if policy not in user.policies:
             raise EtcdError(PRECONDITION, "etcdserver: role is not granted to the user")
-        left = [one for one in user.policies if one != policy]
+        left = [granted for granted in user.policies if granted != policy]
         return _without_root(user) if request.role == ROOT else _with_policies(user, left)
 
     await _change_user(caller, request.name, revoked)
@@ -327,13 +327,13 @@ async def _revoke_role(caller: Caller, request: Message) -> Message:
 
 
 async def _roles(caller: Caller) -> list[str]:
-    return role_names(one.name for one in (await caller.read(ListPolicies(), Policies)).policies)
+    return role_names(policy.name for policy in (await caller.read(ListPolicies(), Policies)).policies)
 
 
 async def _role(caller: Caller, name: str) -> PolicyInfo:
     """Return the policy of a role. Raises: EtcdError if there is no such role."""
-    if name and (found := (await caller.read(ListPolicies(policy_of(name)), Policies)).policies):
-        return found[0]
+    if name and (policies := (await caller.read(ListPolicies(policy_of(name)), Policies)).policies):
+        return policies[0]
     raise EtcdError(PRECONDITION, "etcdserver: role name not found")
 
 
@@ -384,8 +384,8 @@ async def _get_role(caller: Caller, request: Message) -> Message:
         ranges = dict(json.loads(rules).get(RANGES, {}))
     else:
         ranges = _ranges_of(await _role(caller, request.role))
-    found = map(_permission, parse_rules(json.dumps({RANGES: ranges})).ranges)
-    permissions = sorted(found, key=lambda one: (one.key, one.range_end))
+    parsed = map(_permission, parse_rules(json.dumps({RANGES: ranges})).ranges)
+    permissions = sorted(parsed, key=lambda perm: (perm.key, perm.range_end))
     return wire.AuthRoleGetResponse(header=await caller.header(), perm=permissions)
 
 
@@ -403,7 +403,7 @@ async def _delete_role(caller: Caller, request: Message) -> Message:
     await _spare_root(caller, request.role)
     role = await _role(caller, request.role)
     if request.role == ROOT:
-        for name in [one.description for one in (await _users(caller)).values() if role.name in one.policies]:
+        for name in [holder.description for holder in (await _users(caller)).values() if role.name in holder.policies]:
             await _change_user(caller, name, _without_root)
         await caller.write(AclRemoveRole(_MANAGEMENT))
     await caller.write(AclRemovePolicy(role.id))
@@ -414,8 +414,8 @@ async def _grant(caller: Caller, request: Message) -> Message:
     levels = list(_LEVELS)
     if request.perm.permType not in range(len(levels)):
         raise EtcdError(INVALID, "etcdserver: invalid permission type")
-    given = {_range_name(request.perm.key, request.perm.range_end): levels[request.perm.permType]}
-    return await _change_ranges(caller, request.name, lambda ranges: {**ranges, **given})
+    granted = {_range_name(request.perm.key, request.perm.range_end): levels[request.perm.permType]}
+    return await _change_ranges(caller, request.name, lambda ranges: {**ranges, **granted})
 
 
 async def _revoke(caller: Caller, request: Message) -> Message:

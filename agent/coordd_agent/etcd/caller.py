@@ -162,14 +162,14 @@ class Backend:
     async def _ask(self) -> None:
         self._asked_at = time.monotonic()
         try:
-            found = request_types.expect(
+            server_list = request_types.expect(
                 await self.requests.ask(ServersRequest(state=True), self.own_token(), REQUEST_S), Servers
             )
-            if self.id and self.id != found.cluster_id:  # a new cluster counts revisions from the start
+            if self.id and self.id != server_list.cluster_id:  # a new cluster counts revisions from the start
                 self.revision = 0
-            self.id, self.servers = found.cluster_id, found.servers
-            self.state = found.state or self.state
-            leader = next((one for one in found.servers if one.leader), None)
+            self.id, self.servers = server_list.cluster_id, server_list.servers
+            self.state = server_list.state or self.state
+            leader = next((server for server in server_list.servers if server.leader), None)
             if leader is not None:
                 self.leader = number_of(leader.id)
             history = request_types.read(GetHistory())
@@ -243,9 +243,9 @@ class Caller:
 
     async def find(self, query: Query, consistency: Consistency = "default") -> ReadResult:
         body = request_types.require_readable(Read(query, consistency))
-        found = request_types.expect(await self.ask(body), ReadResult)
+        read_result = request_types.expect(await self.ask(body), ReadResult)
         self.cluster.accepted.add(self.token)
-        return found
+        return read_result
 
     async def look(self, operation: Operation, consistency: Consistency = "default") -> KvOutcome:
         """Run a read-only operation. A `stale` read falls back to the leader if its server has not
@@ -273,7 +273,7 @@ class Caller:
             if (
                 not result.ok
                 and isinstance(operation, Choice)
-                and all(isinstance(one, ReadRange) for one in operation.failure)
+                and all(isinstance(branch_op, ReadRange) for branch_op in operation.failure)
             ):
                 return await self.change(operation)  # the first attempt has changed nothing
             shown = _shown_by(operation) if result.ok else None
@@ -323,8 +323,12 @@ def _shown_by(operation: Operation) -> OperationResult | None:
     """Infer the result of an applied operation, or return None if it depends on the stored keys."""
     if not isinstance(operation, Choice):
         return _shown_by_part(operation, ())
-    there = {one.key for one in operation.compare if one.operator == "=" and one.number and one.end is None}
-    shown = [result for one in operation.success if (result := _shown_by_part(one, there)) is not None]
+    there = {
+        comparison.key
+        for comparison in operation.compare
+        if comparison.operator == "=" and comparison.number and comparison.end is None
+    }
+    shown = [result for part in operation.success if (result := _shown_by_part(part, there)) is not None]
     return Chosen(True, tuple(shown)) if shown and len(shown) == len(operation.success) else None
 
 

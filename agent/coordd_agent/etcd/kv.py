@@ -177,22 +177,26 @@ async def _whole_results(caller: Caller, request: Message, choice: Choice, outco
 def _run(request: Message, choice: Choice, chosen: Chosen) -> Iterator[tuple[Message, Operation, OperationResult]]:
     """Return the operations that were executed, also in inner transactions, with request and
     result."""
-    asked, taken = (request.success, choice.success) if chosen.succeeded else (request.failure, choice.failure)
-    for one, operation, result in zip(asked, taken, chosen.results, strict=True):
+    requested, taken = (request.success, choice.success) if chosen.succeeded else (request.failure, choice.failure)
+    for op_request, operation, result in zip(requested, taken, chosen.results, strict=True):
         if isinstance(operation, Choice) and isinstance(result, Chosen):
-            yield from _run(one.request_txn, operation, result)
+            yield from _run(op_request.request_txn, operation, result)
         else:
-            yield one, operation, result
+            yield op_request, operation, result
 
 
 def _with_results(chosen: Chosen, results: Iterator[OperationResult]) -> Chosen:
-    filled = (_with_results(one, results) if isinstance(one, Chosen) else next(results) for one in chosen.results)
+    filled = (
+        _with_results(result, results) if isinstance(result, Chosen) else next(results) for result in chosen.results
+    )
     return Chosen(chosen.succeeded, tuple(filled))
 
 
 def _changes(operations: Sequence[Operation], read: ReadRange) -> bool:
     """Return whether one of the operations may change a key in this range."""
-    return any(_bounds(one).meets(_bounds(read)) for one in operations if isinstance(one, Put | DeleteRange))
+    return any(
+        _bounds(operation).meets(_bounds(read)) for operation in operations if isinstance(operation, Put | DeleteRange)
+    )
 
 
 def _bounds(operation: ReadRange | Put | DeleteRange) -> ByteRange:
@@ -287,9 +291,9 @@ def _require_few(request: Message, left: int = MAX_PARTS) -> int:
     left -= len(request.compare) + len(request.success) + len(request.failure)
     if left < 0:
         raise EtcdError(INVALID, "etcdserver: too many operations in txn request")
-    for one in chain(request.success, request.failure):
-        if one.HasField("request_txn"):
-            left = _require_few(one.request_txn, left)
+    for op_request in chain(request.success, request.failure):
+        if op_request.HasField("request_txn"):
+            left = _require_few(op_request.request_txn, left)
     return left
 
 
@@ -297,9 +301,9 @@ def _choice(request: Message) -> Choice:
     if max(len(request.compare), len(request.success), len(request.failure)) > MAX_OPERATIONS:
         raise EtcdError(INVALID, "etcdserver: too many operations in txn request")
     return Choice(
-        tuple(_compare(one) for one in request.compare),
-        tuple(_operation(one) for one in request.success),
-        tuple(_operation(one) for one in request.failure),
+        tuple(_compare(comparison) for comparison in request.compare),
+        tuple(_operation(op_request) for op_request in request.success),
+        tuple(_operation(op_request) for op_request in request.failure),
     )
 
 
@@ -320,7 +324,7 @@ def _compare(request: Message) -> Compare:
 
 def _only_reads(operation: Operation) -> bool:
     if isinstance(operation, Choice):
-        return all(_only_reads(one) for one in (*operation.success, *operation.failure))
+        return all(_only_reads(nested) for nested in (*operation.success, *operation.failure))
     return isinstance(operation, ReadRange)
 
 
@@ -348,7 +352,7 @@ def _shown(result: OperationResult) -> Message:
         case Deleted():
             return wire.DeleteRangeResponse(deleted=result.count, prev_kvs=map(key_value, result.previous))
         case Chosen():
-            responses = [{_PLACES[type(one)]: _shown(one)} for one in result.results]
+            responses = [{_PLACES[type(nested)]: _shown(nested)} for nested in result.results]
             return wire.TxnResponse(succeeded=result.succeeded, responses=responses)
 
 
@@ -358,9 +362,9 @@ _PLACES = {Range: "response_range", PutDone: "response_put", Deleted: "response_
 def _set_revisions(txn: Message, revision: Index, after_write: Index) -> Index:
     """Set the header of each response in a transaction: `revision` until the first write, and
     `after_write` from then on. Return the last one that was set."""
-    for one in txn.responses:
-        kind = one.WhichOneof("response")
-        response = getattr(one, kind)
+    for op_response in txn.responses:
+        kind = op_response.WhichOneof("response")
+        response = getattr(op_response, kind)
         if kind == "response_txn":
             revision = _set_revisions(response, revision, after_write)
         elif kind == "response_put" or (kind == "response_delete_range" and response.deleted):

@@ -78,8 +78,8 @@ async def _keep_alive(caller: Caller, requests: AsyncIterator[Message]) -> Async
 
 async def _time_to_live(caller: Caller, request: Message) -> Message:
     session = session_of(request.ID)
-    found = (await caller.read(ListSessions(id=session), Sessions)).sessions
-    left_s = await _left(caller, RenewSession(session, only_look=True)) if found else None
+    sessions = (await caller.read(ListSessions(id=session), Sessions)).sessions
+    left_s = await _left(caller, RenewSession(session, only_look=True)) if sessions else None
     if left_s is None:
         return wire.LeaseTimeToLiveResponse(header=await caller.header(), ID=request.ID, TTL=-1)
     keys = []
@@ -87,13 +87,13 @@ async def _time_to_live(caller: Caller, request: Message) -> Message:
         cursor, first, _ = await open_range(caller, ReadRange("", "", keys_only=True, lease=session))
         keys = [bytes_of(pair.key) for pair in (await collect(cursor, first)).pairs]
     return wire.LeaseTimeToLiveResponse(
-        header=await caller.header(), ID=request.ID, TTL=left_s, grantedTTL=found[0].ttl_ms // 1000, keys=keys
+        header=await caller.header(), ID=request.ID, TTL=left_s, grantedTTL=sessions[0].ttl_ms // 1000, keys=keys
     )
 
 
 async def _leases(caller: Caller, request: Message) -> Message:
     sessions = (await caller.read(ListSessions(), Sessions)).sessions
-    leases = [wire.LeaseStatus(ID=lease) for one in sessions if (lease := lease_of(one.id))]
+    leases = [wire.LeaseStatus(ID=lease) for session in sessions if (lease := lease_of(session.id))]
     return wire.LeaseLeasesResponse(header=await caller.header(), leases=leases)
 
 

@@ -55,11 +55,11 @@ async def claim(caller: Caller, name: bytes, lease: int, value: bytes) -> Claim:
     )
     try:
         outcome = await asyncio.shield(putting)
-        made = expect(outcome.result, Chosen)
-        if made.succeeded:
+        txn_result = expect(outcome.result, Chosen)
+        if txn_result.succeeded:
             mine = Claim(key, lease, outcome.revision)
         else:
-            (there,) = expect(made.results[0], Range).pairs
+            (there,) = expect(txn_result.results[0], Range).pairs
             mine = Claim(key, lease, there.create_index)
             if value != there.value:
                 await change(caller, mine, Put(key, value, session_of(lease)))
@@ -96,10 +96,10 @@ async def _before(caller: Caller, prefix: str, mine: Claim) -> tuple[KvPair, Ind
         *beneath(prefix), limit=1, by="create", descending=True, keys_only=True, most_create=mine.created - 1
     )
     outcome = await caller.look(Choice((Compare(mine.key, "create", "=", mine.created),), (earlier,)))
-    found = expect(outcome.result, Chosen)
-    if not found.succeeded:
+    txn_result = expect(outcome.result, Chosen)
+    if not txn_result.succeeded:
         raise LEASE_NOT_FOUND()
-    pairs = expect(found.results[0], Range).pairs
+    pairs = expect(txn_result.results[0], Range).pairs
     return (pairs[0], outcome.revision) if pairs else None
 
 
@@ -108,8 +108,8 @@ async def _gone(caller: Caller, before: tuple[KvPair, Index]) -> None:
     pair, revision = before
     deleted = False
     while not deleted:
-        found = await next_change(caller, ListKvEvents(pair.key, None, revision))
-        revision, deleted = found.revision, any(event.deleted for event in found.events)
+        changes = await next_change(caller, ListKvEvents(pair.key, None, revision))
+        revision, deleted = changes.revision, any(event.deleted for event in changes.events)
 
 
 async def _forget(caller: Caller, putting: "asyncio.Task[KvOutcome]", key: str, lease: int) -> None:
@@ -147,10 +147,10 @@ async def _campaign(caller: Caller, request: Message) -> Message:
 
 
 async def _leader(caller: Caller, request: Message) -> Message:
-    found, revision = await first(caller, request.name)
-    if found is None:
+    leader, revision = await first(caller, request.name)
+    if leader is None:
         raise EtcdError(UNKNOWN, "election: no leader")
-    return wire.LeaderResponse(header=await caller.header(revision), kv=key_value(found))
+    return wire.LeaderResponse(header=await caller.header(revision), kv=key_value(leader))
 
 
 async def _proclaim(caller: Caller, request: Message) -> Message:
@@ -171,10 +171,10 @@ async def _observe(caller: Caller, requests: AsyncIterator[Message]) -> AsyncIte
     shown, prefix = 0, key_of(request.name + b"/")
     while True:
         caller.allow_more()
-        found, revision = await first(caller, request.name)
-        if found is not None and found.modify_index != shown:
-            shown = found.modify_index
-            yield wire.LeaderResponse(header=await caller.header(revision), kv=key_value(found))
+        leader, revision = await first(caller, request.name)
+        if leader is not None and leader.modify_index != shown:
+            shown = leader.modify_index
+            yield wire.LeaderResponse(header=await caller.header(revision), kv=key_value(leader))
         await next_change(caller, ListKvEvents(*beneath(prefix), revision))
 
 

@@ -83,7 +83,7 @@ async def _change_members(caller: Caller, request: Message) -> Message:
 async def _info(caller: Caller) -> Info:
     """Return the leader's metrics. Raises: CoorddError."""
     await caller.cluster.look(now=True)
-    leader = next((one.client_address for one in caller.cluster.servers if one.leader), "")
+    leader = next((server.client_address for server in caller.cluster.servers if server.leader), "")
     return expect(await caller.ask(InfoRequest(), leader), Info)
 
 
@@ -169,7 +169,9 @@ async def _hash_of_keys(caller: Caller, request: Message) -> Message:
 
 async def _move_leader(caller: Caller, request: Message) -> Message:
     await caller.cluster.look(now=True)
-    target = next((one for one in caller.cluster.servers if number_of(one.id) == request.targetID and one.voter), None)
+    target = next(
+        (server for server in caller.cluster.servers if number_of(server.id) == request.targetID and server.voter), None
+    )
     if target is None:
         raise EtcdError(PRECONDITION, "etcdserver: bad leader transferee")
     expect(await caller.ask(TransferRequest(server_name(target.id))), Ok)

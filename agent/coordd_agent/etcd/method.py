@@ -56,5 +56,5 @@ class Method(NamedTuple):
         """Write a failed request to the audit log, and return the error for the caller."""
         record_limit(error)
         await caller.note(request, error)
-        found = caller.status(error)
-        return EtcdError(UNKNOWN, found.text) if self.errors_are_unknown else found
+        status = caller.status(error)
+        return EtcdError(UNKNOWN, status.text) if self.errors_are_unknown else status

@@ -68,19 +68,19 @@ class Pages:
     async def next(self, body: Read, token: str, budget_s: float) -> Page:
         """Return the next page of changes, and wait until there are any. Raises: CoorddError."""
         key = body, token
-        if (asked := self._asked.get(key)) is not None and asked.page.done():
+        if (shared := self._asked.get(key)) is not None and shared.page.done():
             await self._judge(body, token, budget_s)
-        if (asked := self._asked.get(key)) is None:
-            asked = self._asked[key] = _SharedPage(asyncio.ensure_future(self._ask(body, token, budget_s)))
-            asked.page.add_done_callback(lambda page: self._answered(key, page))
-        asked.users += 1
+        if (shared := self._asked.get(key)) is None:
+            shared = self._asked[key] = _SharedPage(asyncio.ensure_future(self._ask(body, token, budget_s)))
+            shared.page.add_done_callback(lambda page: self._answered(key, page))
+        shared.users += 1
         try:
-            return await asyncio.shield(asked.page)
+            return await asyncio.shield(shared.page)
         finally:
-            asked.users -= 1
-            if not asked.users and not asked.page.done():
+            shared.users -= 1
+            if not shared.users and not shared.page.done():
                 del self._asked[key]
-                asked.page.cancel()
+                shared.page.cancel()
 
     async def _judge(self, body: Read, token: str, budget_s: float) -> None:
         """Authorize the token again before it gets a cached page. Raises: CoorddError."""
@@ -94,8 +94,8 @@ class Pages:
         except BusyError:
             reply = await self._poll(body, token, budget_s)
         result = expect(reply, ReadResult)
-        found = expect(result.value, KvEvents)
-        return Page(found, tuple(map(_event, found.events)), cluster_of(result.index))
+        changes = expect(result.value, KvEvents)
+        return Page(changes, tuple(map(_event, changes.events)), cluster_of(result.index))
 
     async def _poll(self, body: Read, token: str, budget_s: float) -> ReplyBody:
         """Read without blocking, after all polls that are already scheduled. Raises: CoorddError."""

@@ -178,7 +178,7 @@ class _Watch:
     def _wanted(self, events: Sequence[Event]) -> Sequence[Event]:
         """Return the events that pass the filters. Each filter is the number of an event type to
         omit."""
-        return [one for one in events if one.type not in self._filters] if self._filters else events
+        return [event for event in events if event.type not in self._filters] if self._filters else events
 
     async def _send(self, waiting: list[Event], revision: Index) -> None:
         """Send the events up to `revision` and remove them from `waiting`. If there are none, send a

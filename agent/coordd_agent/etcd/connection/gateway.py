@@ -37,8 +37,8 @@ class JsonGateway:
         self._browsers = browsers
 
     def answer(self, incoming: Incoming) -> Reply | Coroutine[None, None, Reply]:
-        if fault := self._browsers.fault(incoming.headers):
-            return plain(403, fault)
+        if problem := self._browsers.fault(incoming.headers):
+            return plain(403, problem)
         if incoming.crowded is not None:
             incoming.keep_alive = False
             return incoming.crowded
@@ -46,7 +46,7 @@ class JsonGateway:
         if path == "/version":
             versions = {"etcdserver": VERSION, "etcdcluster": CLUSTER_VERSION}
             return _shown(versions) if incoming.method == "GET" else _text(405, "Method Not Allowed\n")
-        method = next((self._methods.get(path[len(one) :]) for one in _PREFIXES if path.startswith(one)), None)
+        method = next((self._methods.get(path[len(prefix) :]) for prefix in _PREFIXES if path.startswith(prefix)), None)
         if method is None:
             return _text(404, "404 page not found\n")
         if incoming.method == "OPTIONS":

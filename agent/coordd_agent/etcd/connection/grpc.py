@@ -169,8 +169,8 @@ class GrpcCall:
         """Return the call's timeout: the smaller of the client's and the method's."""
         if (named := self._stream.headers.get("grpc-timeout")) is None:
             return method.seconds
-        given = re.fullmatch(r"(\d{1,8})([HMSmun])", named)
-        return min(method.seconds, int(given[1]) * _UNITS[given[2]]) if given else method.seconds
+        parsed = re.fullmatch(r"(\d{1,8})([HMSmun])", named)
+        return min(method.seconds, int(parsed[1]) * _UNITS[parsed[2]]) if parsed else method.seconds
 
     async def _run(self, method: Method) -> None:
         try:

@@ -44,20 +44,20 @@ def to_json(message: Message) -> dict[str, Json]:
 
 async def to_json_in_turns(message: Message) -> Json:
     """Like `to_json`, but yield to the event loop periodically. Thousands of keys take a second."""
-    shown, found = _shown(message.DESCRIPTOR.name), dict[str, Json]()
+    shown, converted = _shown(message.DESCRIPTOR.name), dict[str, Json]()
     for field, value in message.ListFields():
         if field.message_type is None:
-            found[field.name] = shown[field.name](value)
+            converted[field.name] = shown[field.name](value)
         elif not isinstance(value, Sequence):
-            found[field.name] = await to_json_in_turns(value)
+            converted[field.name] = await to_json_in_turns(value)
         elif any(inner.message_type is not None for inner in field.message_type.fields):
-            found[field.name] = [await to_json_in_turns(one) for one in value]
+            converted[field.name] = [await to_json_in_turns(item) for item in value]
         else:
-            found[field.name] = parts = list[Json]()
+            converted[field.name] = parts = list[Json]()
             for begin in range(0, len(value), MADE_AT_ONCE):
                 parts += map(to_json, value[begin : begin + MADE_AT_ONCE])
                 await asyncio.sleep(0)
-    return found
+    return converted
 
 
 def read_one(kind: str, text: bytes) -> Message:
@@ -85,8 +85,8 @@ def read_all(kind: str, text: bytes) -> Iterator[Message]:
 
 
 def _after_space(text: str, position: int) -> int:
-    found = _SPACE.match(text, position)
-    return found.end() if found else position
+    whitespace = _SPACE.match(text, position)
+    return whitespace.end() if whitespace else position
 
 
 @cache
@@ -139,22 +139,22 @@ class _Reading:
         self._depth += 1
         if self._depth > DEEPEST:
             raise JsonFormError(f"{place} is nested more than {DEEPEST} messages deep")
-        known, given = _fields(kind), dict[str, Any]()
+        known, arguments = _fields(kind), dict[str, Any]()
         for name, content in value.items():
             field = known.get(name)
             if field is None or content is None:
                 continue  # as etcd does
             if not field.is_list:
-                given[field.name] = self._value(field.type, content, name)
+                arguments[field.name] = self._value(field.type, content, name)
             elif isinstance(content, list):
                 self._items += len(content)
                 if self._items > MAX_ITEMS:
                     raise JsonFormError(f"the lists of the request have more than {MAX_ITEMS} items")
-                given[field.name] = [self._value(field.type, one, name) for one in content]
+                arguments[field.name] = [self._value(field.type, item, name) for item in content]
             else:
                 raise JsonFormError(f"{name} must be a list")
         self._depth -= 1
-        return message_class(kind)(**given)
+        return message_class(kind)(**arguments)
 
     def _value(self, kind: str, value: Json, name: str) -> Any:
         return self.message(kind, value, name) if kind in MESSAGES else _scalar(kind, value, name)

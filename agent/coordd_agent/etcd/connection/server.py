@@ -65,7 +65,9 @@ class Api:
         self, listener: socket.socket, limits: HttpSettings, browsers: Browsers, certificates: Certificates | None
     ) -> HttpServer:
         """Return a server for the API. `limits` are those for connections of the HTTP API."""
-        gateway = JsonGateway(self._cluster, {path: one for one in METHODS for path in one.path.split()}, browsers)
+        gateway = JsonGateway(
+            self._cluster, {path: method for method in METHODS for path in method.path.split()}, browsers
+        )
         answers = Probes(self._cluster, gateway)
         calls = Calls(self._cluster, {method.name: method for method in METHODS}, answers)
         tls = certificates.context if certificates is not None else None

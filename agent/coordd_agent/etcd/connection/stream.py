@@ -286,8 +286,8 @@ def header(name: bytes, value: bytes) -> bytes:
 def _length(size: int) -> bytes:
     if size < 127:
         return bytes((size,))
-    size, found = size - 127, bytearray(b"\x7f")
+    size, encoded = size - 127, bytearray(b"\x7f")
     while size >= 128:
-        found.append(size & 127 | 128)
+        encoded.append(size & 127 | 128)
         size >>= 7
-    return bytes((*found, size))
+    return bytes((*encoded, size))

@@ -21,11 +21,11 @@ class Exchange:
     """One request and its reply. Implements `stream.Receiver`."""
 
     def __init__(self, stream: Stream, answers: Answers, memory: Places) -> None:
-        given = stream.headers
-        path, _, query = given.get(":path", "").encode("latin-1", "replace").partition(b"?")
-        headers = {name: text for name, text in given.items() if not name.startswith(":")}
-        headers["host"] = given.get(":authority") or headers.get("host", "")
-        self._incoming = Incoming(given.get(":method", ""), path, query, headers, address=stream.address)
+        request_headers = stream.headers
+        path, _, query = request_headers.get(":path", "").encode("latin-1", "replace").partition(b"?")
+        headers = {name: text for name, text in request_headers.items() if not name.startswith(":")}
+        headers["host"] = request_headers.get(":authority") or headers.get("host", "")
+        self._incoming = Incoming(request_headers.get(":method", ""), path, query, headers, address=stream.address)
         self._stream = stream
         self._answers = answers
         self._limit = answers.body_limit(self._incoming)
@@ -69,12 +69,12 @@ class Exchange:
         try:
             await self._send(reply)
         except Exception as error:
-            fault = answerable(error)
+            failure = answerable(error)
             if self._begun:
                 self._task = None
                 self._stream.break_off()
                 return
-            await self._send(plain(503, str(fault)))
+            await self._send(plain(503, str(failure)))
         self._task = None
         self._stream.end_data()
 

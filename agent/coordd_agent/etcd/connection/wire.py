@@ -23,19 +23,19 @@ def _file() -> descriptor_pb2.FileDescriptorProto:
     for name in MESSAGES:
         message, groups = file.message_type.add(name=name), list[str]()
         for field in fields_of(name):
-            made = message.field.add(name=field.name, number=field.number)
-            made.label = _Proto.LABEL_REPEATED if field.is_list else _Proto.LABEL_OPTIONAL
+            descriptor = message.field.add(name=field.name, number=field.number)
+            descriptor.label = _Proto.LABEL_REPEATED if field.is_list else _Proto.LABEL_OPTIONAL
             if field.type in MESSAGES:
-                made.type, made.type_name = _Proto.TYPE_MESSAGE, f".{_PACKAGE}.{field.type}"
+                descriptor.type, descriptor.type_name = _Proto.TYPE_MESSAGE, f".{_PACKAGE}.{field.type}"
             elif field.type in ENUMS:
-                made.type, made.type_name = _Proto.TYPE_ENUM, f".{_PACKAGE}.{field.type}Values.{field.type}"
+                descriptor.type, descriptor.type_name = _Proto.TYPE_ENUM, f".{_PACKAGE}.{field.type}Values.{field.type}"
             else:
-                made.type = _Proto.Type.Value(f"TYPE_{field.type.upper()}")
+                descriptor.type = _Proto.Type.Value(f"TYPE_{field.type.upper()}")
             if field.group:
                 if field.group not in groups:
                     groups.append(field.group)
                     message.oneof_decl.add(name=field.group)
-                made.oneof_index = groups.index(field.group)
+                descriptor.oneof_index = groups.index(field.group)
     return file
 
 
