@@ -42,7 +42,7 @@ class TokenQuota:
         return len(self._places)
 
     def acquire(self, token: str, size: int) -> Held:
-        """Take slots for a request of `size` bytes. Raises: BusyError."""
+        """Acquire slots for a request of `size` bytes. Raises: BusyError."""
         held = Held(self._places, self._caller(token))
         try:
             held.take(self._slots(token, size))
@@ -71,7 +71,7 @@ class TokenQuota:
             await self._authorizers.proves_management(token)
 
     async def wait(self, token: str, size: int, lane: Hashable, timeout_s: float) -> Held:
-        """Take slots, and wait until they are free. Callers take turns, and so do the lanes of a
+        """Acquire slots, and wait until they are free. Callers take turns, and so do the lanes of a
         caller. The API that waits here must count the bytes of its requests. Raises: TimedOutError,
         BusyError."""
         key, slots = (self._caller(token), lane), self._slots(token, size)

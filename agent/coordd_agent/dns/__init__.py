@@ -2,9 +2,9 @@
 
 A question passes through these modules:
 
-- `server.py` and `datagrams.py` receive it. If `packet_cache.py` has a finished answer, they send that.
+- `server.py` and `datagrams.py` receive it. On a hit in `packet_cache.py`, they send the cached response.
 - `question.py` decodes the packet otherwise, and `resolver.py` controls the rest.
-- `names.py` finds out what the name stands for.
+- `names.py` parses the name.
 - `answers.py` builds the answer. `views.py` gives it the catalog, `selection.py` the instances,
   and `records.py` the records.
 - `packets.py` encodes the answer.

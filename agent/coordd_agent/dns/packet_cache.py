@@ -50,7 +50,7 @@ class _Entry:
 
 
 class PackedAnswers:
-    """Finished answers for one transport. Everything in `ready` is also in its entry, and
+    """Cached responses for one transport. Everything in `ready` is also in its entry, and
     `_made_from` has each question under each of its queries."""
 
     def __init__(self, max_entries: int, max_bytes: int) -> None:

@@ -41,7 +41,7 @@ class ResourceRecord(NamedTuple):
     ttl: int
     data: bytes
     target: Name = b""
-    """The name at the end of the data, if there is one. It is kept apart because it may be compressed."""
+    """The name at the end of the data, if there is one. It is stored separately because it may be compressed."""
 
 
 @lru_cache(maxsize=32_768)

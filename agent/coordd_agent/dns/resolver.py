@@ -89,7 +89,7 @@ class Resolver:
         self._shapes = Shapes()
         self._recursors = Recursors(settings) if settings.recursors else None
         self._vary_from = 0.0
-        """Earliest time at which another variant of a finished answer is built."""
+        """Earliest time at which another variant of a cached response is built."""
 
     def use(self, settings: DnsSettings, here: Location) -> None:
         """Use new settings from now on. The size limits of `packed` stay the same."""
@@ -105,7 +105,7 @@ class Resolver:
             packed.drop(query)
 
     def used_queries(self) -> set[AnyQuery]:
-        """Return the queries whose finished answers were sent since the last call. The cache does
+        """Return the queries whose cached responses were sent since the last call. The cache does
         not notice this use of its views."""
         return set().union(*(packed.take_used() for packed in self.packed.values()))
 

@@ -109,7 +109,7 @@ class GrpcCall:
             self._start(self._run(self._method))
 
     def _split(self) -> None:
-        """Take the complete messages out of the received data. Raises: EtcdError."""
+        """Extract the complete messages from the received data. Raises: EtcdError."""
         while len(self._part) >= 5:
             size = int.from_bytes(self._part[1:5], "big")
             if self._part[0]:

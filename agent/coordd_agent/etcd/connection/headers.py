@@ -16,7 +16,7 @@ MAX_KNOWN, LONGEST_KNOWN = 8, 512
 
 class Headers:
     def __init__(self, max_bytes: int) -> None:
-        """Take headers of at most this size in one block."""
+        """Accept header blocks of at most this size."""
         self._decoder = hpack.Decoder(max_bytes)
         self._known: dict[bytes, Mapping[str, str]] = {}
 

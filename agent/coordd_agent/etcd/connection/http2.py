@@ -11,7 +11,7 @@ Backpressure keeps a busy client below that quota. The connection stops reading
 
 - while the client does not read its replies,
 - while it has a large backlog of unanswered calls, and
-- for one turn of the event loop after `FRAMES_PER_TURN`, so a flood of resets delays only itself.
+- for one loop iteration after `FRAMES_PER_TURN`, so a flood of resets delays only itself.
 
 While memory is scarce, only a few large requests at a time get flow-control window.
 """

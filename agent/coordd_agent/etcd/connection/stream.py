@@ -34,10 +34,10 @@ class ConnectionFaultError(Exception):
 
 
 class Receiver(Protocol):
-    """Takes the data of a stream: a gRPC call, or another HTTP request."""
+    """Consumes the data of a stream: a gRPC call, or another HTTP request."""
 
     def received(self, data: bytes, ended: bool) -> None:
-        """Take the next data. After the first window, the client sends more only after
+        """Handle the next data. After the first window, the client sends more only after
         `Stream.allow_all`."""
         ...
 
