@@ -312,7 +312,7 @@ class Http2(asyncio.Protocol):
             raise ConnectionFaultError(_CALM)
         if not flags & END_HEADERS:
             if self._block is not None and len(block) == len(self._block[2]):
-                raise ConnectionFaultError(_PROTOCOL_ERROR)  # a client could send empty frames for ever
+                raise ConnectionFaultError(_PROTOCOL_ERROR)  # a client could send empty frames forever
             self._block = number, flags, block
             return
         self._block = None

@@ -259,7 +259,7 @@ class Stream:
             self._writable = None
 
     def abandon(self) -> None:
-        """Drop the rest of the reply, which nobody reads any more."""
+        """Drop the rest of the reply, which the client no longer reads."""
         self._unsent.clear()
         self._end = b""
         if self._writable is not None:
