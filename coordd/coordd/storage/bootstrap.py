@@ -2,7 +2,7 @@
 
 The file is replaced before each response that depends on it. It is separate from `identity.json` so
 that older versions can still read that file. A record belongs to one incarnation and is ignored
-under any other, for example after the cluster was bootstrapped again (`coordd/recovery.py`).
+under any other, for example after the cluster was bootstrapped again (`backups/recovery.py`).
 """
 
 from pathlib import Path

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from coordd.backups.recovery import found_anew, look
 from coordd.client import Client, request_types
 from coordd.errors import DeniedError
 from coordd.messages.client import AddServerRequest, Error, Read, Servers, ServersRequest
@@ -16,7 +17,6 @@ from coordd.messages.groups import Groups, ListGroups, MoveKeys, RemoveGroup
 from coordd.messages.keyspace import SetHistory
 from coordd.messages.mirror import Copies, FollowKeys, ListCopies
 from coordd.messages.query import KvGet
-from coordd.recovery import found_anew, look
 from tests.e2e.cluster import PATIENCE, ask_once, wait_for
 from tests.e2e.datacenters.test_datacenters import processes
 from tests.e2e.groups.cluster import Chains, GroupCluster, removed

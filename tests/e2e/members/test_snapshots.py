@@ -22,9 +22,7 @@ state_checkpoint_ms = 100
 """
 
 KEPT = {"raft.db", "raft.db-wal", "journal", "high_water", "identity.json", "founding.json", "lock", "reserve"}
-DROP_SOON = (
-    "import functools, coordd.server.daemon as d; d.Ports = functools.partial(d.Ports, snapshot_keep_seconds=0.5)"
-)
+DROP_SOON = "import functools, coordd.server.daemon as d; d.Deps = functools.partial(d.Deps, snapshot_keep_seconds=0.5)"
 """Snapshots that nobody needs any more do not lie around for a minute."""
 
 

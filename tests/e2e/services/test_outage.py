@@ -20,10 +20,10 @@ OWN, OTHER = "10.1.0.1", "10.2.0.2"
 WEB = {"Name": "web", "Address": OWN, "Port": 80, "Tags": ["v1"], "Check": {"TTL": "10h", "Status": "passing"}}
 WITHOUT_TIMEOUTS = """
 from coordd_agent.access import authorizers
-from coordd_agent.catalog import syncer
+from coordd_agent.catalog import anti_entropy
 from coordd_agent.requests import local_requests
 authorizers.KEPT_S = 0.0
-authorizers._ASK_S = syncer._CALL_S = local_requests._CATALOG_PATIENCE_S = 3600.0
+authorizers._ASK_S = anti_entropy._CALL_S = local_requests._CATALOG_PATIENCE_S = 3600.0
 """
 """With this, a request that waits for a hung server outlasts the test's deadline."""
 

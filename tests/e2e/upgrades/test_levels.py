@@ -87,7 +87,7 @@ def test_rule_95_a_rolling_upgrade(cluster: ServerCluster) -> None:
     upgrade(cluster, second)
     reason = f"not until every server has been upgraded: s3 supports level {OLD} only"
     wait_for(lambda: reason in refusal_of(cluster, first, "tree/"), "a refusal")
-    assert levels(cluster) == [OLD] * 3
+    wait_for(lambda: levels(cluster) == [OLD] * 3, "the level of the old version")
     with cluster.client(timeout=60) as client:
         assert len(client.kv_list("tree/")) == 3
     upgrade(cluster, third)

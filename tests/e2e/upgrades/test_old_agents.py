@@ -17,13 +17,13 @@ from tests.e2e.agents import AgentProcess, coordctl
 from tests.e2e.cluster import PATIENCE, ServerCluster
 
 RELEASED = """
-from coordd.client import core, over_http
+from coordd.client import core, http_client
 from coordd.errors import TransportError
 from coordd.messages.client import Info, Read, Written
 from coordd.messages.command import AcquiredLocks
 from coordd.messages.lock import ListSessionLocks
-from coordd_agent.consul import relayed
-from coordd_agent.info import Figures
+from coordd_agent.consul import native_protocol
+from coordd_agent.info import Metrics
 from coordd_agent.requests import local
 
 def without(decode, too_new):
@@ -35,11 +35,11 @@ def without(decode, too_new):
     return decode_older
 
 core.decode_reply = without(core.decode_reply, lambda body: isinstance(getattr(body, "result", None), AcquiredLocks))
-for module in (local, relayed):
+for module in (local, native_protocol):
     asks = lambda body: isinstance(body, Read) and isinstance(body.query, ListSessionLocks)
     module.decode_local_request = without(module.decode_local_request, asks)
-tell = Figures.info
-Figures.info = lambda self: Info({name: value for name, value in tell(self).figures.items() if name != "version"})
+tell = Metrics.info
+Metrics.info = lambda self: Info({name: value for name, value in tell(self).figures.items() if name != "version"})
 """
 RELEASED_SOURCE = os.environ.get("COORDD_RELEASED", "")
 

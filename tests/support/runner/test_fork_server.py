@@ -9,7 +9,7 @@ from tests.support.ended import has_ended
 
 ROOT = Path(__file__).parents[3]
 STARTS = """
-from tests import fork_server
+from tests.support import fork_server
 print(fork_server.start("coordctl", [], first="import time; time.sleep(600)").pid, flush=True)
 input()
 """

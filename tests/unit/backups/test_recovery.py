@@ -9,11 +9,11 @@ import msgspec
 import pytest
 
 from coordd.access.authorizer import ALLOW_ALL
+from coordd.backups.recovery import DirectoryContent, Survivor, found_anew, look, plan
 from coordd.errors import ConflictError, CoorddError, InUseError, InvalidError, NotFoundError
 from coordd.messages.command import KvPut, encode
 from coordd.messages.entry import CommandHeader, encode_command, encode_configuration
 from coordd.messages.query import ResolveToken, TokenRules
-from coordd.recovery import DirectoryContent, Survivor, found_anew, look, plan
 from coordd.state.machine import Machine
 from coordd.storage import identity as identities
 from coordd.storage.log_store import LogStore
@@ -207,7 +207,7 @@ def test_interrupted_it_is_done_again(disk: Disk, monkeypatch: pytest.MonkeyPatc
 
     found = disk.look()
     with monkeypatch.context() as patched:
-        patched.setattr("coordd.recovery._append", killed)
+        patched.setattr("coordd.backups.recovery._append", killed)
         with pytest.raises(KeyboardInterrupt):
             found_anew(found)
     assert found_anew(disk.look()).name == "before-recovery-2"

@@ -8,10 +8,10 @@ import pytest
 BUSY = """
 import sys, threading
 from coordd.server import main
-from coordd.server.runtime.worker_thread import Helper
+from coordd.server.runtime.worker_thread import WorkerThread
 
 def run(arguments):
-    Helper("helper", lambda: None).run(threading.Event().wait, print, print)
+    WorkerThread("helper", lambda: None).run(threading.Event().wait, print, print)
     sys.stdout.write("last words")
     {end}
 

@@ -25,7 +25,7 @@ class Room:
         self.up: set[ServerId] = set()
         self.said: list[tuple[float, str]] = []
         self.began = world.now
-        self.notices = Notices(world.node, ports(links=self, log=self, told_rights=None), cast(Any, self))
+        self.notices = Notices(world.node, ports(links=self, log=self, delegated_acl=None), cast(Any, self))
 
     def next_step(self) -> str:
         return self.step

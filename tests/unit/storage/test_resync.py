@@ -79,7 +79,7 @@ def test_what_was_kept_last_time_goes(damaged: Path) -> None:
     assert (damaged / KEPT / "raft.db").exists()
 
 
-@pytest.mark.parametrize("survived", ["create", "sync_folder"])
+@pytest.mark.parametrize("survived", ["create", "sync_directory"])
 def test_killed_in_the_middle_it_is_done_again(damaged: Path, survived: str) -> None:
     original = (damaged / "raft.db").read_bytes()
 

@@ -32,7 +32,7 @@ from coordd_cli.parsing.command_groups import noun
 from coordd_cli.render import as_object
 
 if TYPE_CHECKING:
-    from coordd.recovery import DirectoryContent, Plan
+    from coordd.backups.recovery import DirectoryContent, Plan
 
 _CONFIG = Path("/etc/coordd/server.toml")
 
@@ -264,7 +264,7 @@ def recover(
     Without arguments, the command shows this server's state. Given that output from every surviving host, it shows
     which server is most up to date, what may be lost, and what to run on each host. Only --write changes anything.
     """
-    from coordd.recovery import Survivor, found_anew, look, plan
+    from coordd.backups.recovery import Survivor, found_anew, look, plan
 
     if write and not survivors:
         raise UsageError("--write needs all servers whose disk is left: run it without arguments on each host first")

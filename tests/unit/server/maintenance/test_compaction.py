@@ -39,7 +39,7 @@ class Room:
         )
         around = ports(
             settings=settings,
-            helper=self.bench,
+            worker=self.bench,
             flusher=self.flusher,
             files=world.files,
             report=lambda event, text: self.reports.append(f"{event}: {text}"),

@@ -37,7 +37,7 @@ class Room:
         self.reports: list[str] = []
         self.ticks = 0.0
         around = ports(
-            helper=self.bench,
+            worker=self.bench,
             files=world.files,
             settings=replace(world.settings, storage=StorageSettings(scrub_interval_s=INTERVAL)),
             report=lambda event, text: self.reports.append(f"{event}: {text}"),

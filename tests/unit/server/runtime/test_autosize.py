@@ -55,13 +55,13 @@ import sys
 from coordd.processes.cgroup import Memory
 from coordd.errors import ConfigError
 from coordd.server import daemon, main
-from coordd.server.runtime import fitting
+from coordd.server.runtime import autosize
 
 def start(settings, log, read_again, manager, parent):
     print(settings.storage.state_cache_mib, read_again().storage.state_cache_mib)
     raise ConfigError("this is enough")
 
-fitting.memory = lambda: Memory(64 * 1024 * 1024, 0)
+autosize.memory = lambda: Memory(64 * 1024 * 1024, 0)
 daemon.Daemon = start
 main.run(["--config", sys.argv[1]])
 """

@@ -89,7 +89,7 @@ class Half:
             me=self.me,
             settings=self.settings,
             files=self.files,
-            helper=self.bench,
+            worker=self.bench,
             links=self,
             writer=self,
             clock=lambda: self.now,

@@ -114,8 +114,8 @@ def test_times_are_those_of_the_clock(copy: World, there: World) -> None:
 
 def test_changes_are_read_once_for_a_part(copy: World, there: World, monkeypatch: pytest.MonkeyPatch) -> None:
     there.done(c.KvPut("app/1", b"new"))
-    asked, events = [], mirror.revisions.events
-    monkeypatch.setattr(mirror.revisions, "events", lambda *given: asked.append(given[1]) or events(*given))
+    asked, events = [], mirror.mvcc_reads.events
+    monkeypatch.setattr(mirror.mvcc_reads, "events", lambda *given: asked.append(given[1]) or events(*given))
     assert part(copy, there).changes == (CopiedKey("app/1", b"new"),)
     assert len(asked) == 1
 
