@@ -1,8 +1,8 @@
-"""Exchange the messages with which servers found a cluster.
+"""Transports the messages of the bootstrap protocol.
 
-Servers that know each other's keys from `[[servers]]` use the Raft port, once an operator has told
-one of them to found the cluster. Servers that share a secret use the meeting port, and begin by
-themselves.
+Servers that know each other's keys from `[[servers]]` use the Raft port, once an operator has run
+the bootstrap command on one of them. Servers that share a secret use the join port, and start
+automatically.
 """
 
 from pathlib import Path
@@ -29,9 +29,9 @@ _SAY_SECONDS = 0.5
 
 
 def bootstrap_record(directory: Path, me: ServerId, recovered: Recovered) -> BootstrapRecord:
-    """Return what this server has promised while a cluster was founded. Once the log has a
-    configuration, the file may be missing or damaged: the first log entry says the same. Raises:
-    DamagedError, StorageError."""
+    """Return this server's bootstrap record. Once the log has a configuration, the file may be
+    missing or corrupt, since the first log entry is equivalent. Raises: DamagedError,
+    StorageError."""
     try:
         record = read_bootstrap(directory, me)
     except DamagedError:
@@ -48,7 +48,7 @@ def bootstrap_record(directory: Path, me: ServerId, recovered: Recovered) -> Boo
 
 
 class Founders:
-    """This server's part in founding its cluster, with the messages to the other founding servers."""
+    """Connects this server's `BootstrapParticipant` to the network and to the Raft node."""
 
     def __init__(
         self,
@@ -59,8 +59,7 @@ class Founders:
         recovered: Recovered,
         discovery: ServerDiscovery,
     ) -> None:
-        """Create this server's part. `pair` is its key pair. Raises: ConfigError, DamagedError,
-        StorageError."""
+        """`pair` is this server's key pair. Raises: ConfigError, DamagedError, StorageError."""
         settings, hello, links, operator = deps.settings, deps.hello, deps.links, parts.operator
         addresses = reached_at(settings.raft_advertised), reached_at(settings.client_advertised)
         self._me = me = Member(deps.me, *addresses, pair.public, voter=True)
@@ -98,7 +97,7 @@ class Founders:
             )
 
     def turn(self, now: float) -> None:
-        """Send what is due, and found the cluster once the servers have agreed. Raises:
+        """Send due messages, and bootstrap the node once the servers have agreed. Raises:
         StorageError, ConfigError."""
         self._now = now
         alone = misses_leader(self._node.raft.replica, now)
@@ -118,7 +117,7 @@ class Founders:
         elif (answer := self._talk.heard(message)) is not None:
             self._links.send_to_key(key, FoundingNote(self._me.id, answer))
             if isinstance(message, Wanted):
-                self._talk.give_up()  # the answer has told the other server why
+                self._talk.give_up()  # the response carries the reason
         self._go_on()
 
     def close(self) -> None:
@@ -126,17 +125,22 @@ class Founders:
             self._meeting.hang_up()
 
     def _as_reached(self) -> Member:
-        """Return this server with the host at which the members reach it. They connect to the address
-        that it gives, and that of its default interface may lead nowhere."""
+        """Return this member with the host at which its peers reach it. They connect to the address
+        that it advertises, and its default interface may be unreachable."""
         me = self._me
-        place = next((self._links.place_of(one, self._now) for one in self._node.members if one.id == me.id), "")
-        host, port = (place or me.raft_address).rpartition(":")[0], me.raft_address.rpartition(":")[2]
+        address = next(
+            (self._links.place_of(member, self._now) for member in self._node.members if member.id == me.id), ""
+        )
+        host, port = (address or me.raft_address).rpartition(":")[0], me.raft_address.rpartition(":")[2]
         return replace(me, raft_address=f"{host}:{port}")
 
     def _greeted(self, here: Here) -> str:
-        """Handle the introduction of a server that hears no leader. Returns why the cluster does
-        not admit it, or "". This server connects to the address that a member gives. If all servers
-        have moved at once, no leader can tell the new addresses."""
+        """Handle a join request from a server without a leader. Return why it is not admitted, or
+        "".
+
+        This server connects to the address that a member advertises: if all servers have moved at
+        once, there is no leader to distribute the new addresses.
+        """
         member = here.member
         is_known = here.cluster_id == self._links.cluster_id and member.public_key in self._roster.contacts()
         if is_known and self._roster.greeted(member.id, member.public_key, member.raft_address):
@@ -150,7 +154,8 @@ class Founders:
                 self._links.send_to_key(listed[name].public_key, FoundingNote(self._me.id, message))
 
     def _go_on(self) -> None:
-        """Begin the log as was agreed on, and tell the operator of the outcome."""
+        """Initialize the log with the agreed configuration, and report the outcome to the
+        operator."""
         if self._node.configuration is not None:
             self._doors.tells_refused = True
             if self._operator.bootstrap_asked:
@@ -167,8 +172,8 @@ class Founders:
 
     def _cluster_id(self) -> str:
         replica = self._node.raft.replica
-        # An older version may have founded a cluster. This server may have voted in it before it
-        # learned the cluster's ID.
+        # An older version may have bootstrapped a cluster, in which this server voted before
+        # learning the cluster id.
         has_voted = replica.vote is not None
         return self._links.cluster_id or ("unknown" if has_voted else "")
 

@@ -1,13 +1,13 @@
-"""The meeting port, where servers that share a secret found a cluster and learn each other's keys.
+"""The join port, where servers that share a secret bootstrap a cluster and learn each other's keys.
 
-While a server hears no leader, it calls the other servers in `join` at their meeting ports. It
-sends the messages of `participant.py`, and `Here`, which introduces it. The answer to `Here` is a
-list of the cluster's servers. Its sender knows the secret, so it is trusted: from then on this
-server connects to the listed servers, and accepts them, under their own keys.
+While a server has no leader, it connects to the join ports of the servers in `join`. It sends the
+bootstrap messages of `participant.py`, and a join request (`Here`). The response to that is the
+cluster's server list. Its sender knows the secret and is trusted, so this server then connects to
+and accepts the listed servers under their own keys.
 
-A client that knows the public key derived from the secret may ask for names, addresses and public
-keys of the servers, as anybody may at a client port. Everything else needs the proof that the
-sender knows the secret itself. Any message may be lost: all are repeated, and promises are on disk.
+A client that knows the public key derived from the secret may request the servers' names, addresses
+and public keys, as anyone may on a client port. Everything else requires proof of the secret
+itself. Any message may be lost: all are retransmitted, and promises are durable.
 """
 
 import math
@@ -35,10 +35,10 @@ from coordd.transport.clients import Connection
 from coordd.transport.security import KeyPair
 
 _MESSAGES, _BYTES = 64, 1024 * 1024
-"""Most messages and bytes that are taken in one turn."""
+"""Maximum messages and bytes received per loop iteration."""
 _SAY_SECONDS = 1.0
 _MAX_CALLED = 32
-"""Greatest number of servers that are called at the same time."""
+"""Maximum number of outgoing connections."""
 _ANSWER_SECONDS = 3.0
 _TELL_AFTER, _TELL_AGAIN = 5.0, 60.0
 
@@ -57,7 +57,7 @@ class _Call:
 
 
 class Meeting:
-    """The meeting port of one server, and its calls to others. The loop's thread owns it."""
+    """One server's join port and its outgoing join connections. Owned by the loop's thread."""
 
     def __init__(
         self,
@@ -71,11 +71,12 @@ class Meeting:
         greeted: Callable[[Here], str],
         told: Callable[[Servers, float], None],
     ) -> None:
-        """Create the meeting, for which `doors` must have a port and a secret.
+        """The listeners must include a join port and a secret.
 
-        - `here` returns the introduction of this server.
-        - `greeted` takes that of another server, and returns why the cluster does not admit it, or "".
-        - `told` takes the list of the cluster's servers that another server has sent.
+        - `here` returns this server's join request.
+        - `greeted` handles another server's join request, and returns why it is not admitted, or
+          "".
+        - `told` handles a server list received from another server.
         """
         assert doors.meeting is not None
         assert doors.secret is not None
@@ -96,17 +97,18 @@ class Meeting:
         self._calls: dict[str, _Call] = {}
         """Open calls by numeric address."""
         self._faults: dict[str, str] = {}
-        """Why a server in `join` was not reached, by its entry there."""
+        """Why a server was unreachable, keyed by its entry in `join`."""
         self._leader_at = -math.inf
-        """When a server last told of a leader. `notices.py` then says how this server gets in."""
+        """When a server last reported a leader. In that case `notices.py` explains how this server
+        can join."""
         self._say_at = 0.0
         self._alone_since: float | None = None
         self._tell_at = 0.0
         self._said = ""
 
     def turn(self, now: float, *, alone: bool) -> None:
-        """Answer others, and call them if this server hears no leader (`alone`). Raises:
-        StorageError, ConfigError."""
+        """Serve the join port, and contact the other servers if this one has no leader (`alone`).
+        Raises: StorageError, ConfigError."""
         self._answer(now)
         if not alone:
             self.hang_up()
@@ -152,7 +154,7 @@ class Meeting:
                     self._socket.send(connection, encode_greeting(GreetingAnswer(answer)))
 
     def _reply(self, request: Request) -> Reply:
-        """Answer an agent or client, which asks here until it knows the servers."""
+        """Respond to an agent or client, which uses this port until it knows the servers."""
         servers = self._operator.overview.servers()
         if isinstance(request.body, ServersRequest) and servers.servers:
             return Reply(request.id, servers)
@@ -173,8 +175,8 @@ class Meeting:
         """Open missing connections, and replace those to names that have another address now."""
         wanted: dict[str, tuple[str, str]] = {}
         for name, seed in self._seeds:
-            found = [self._resolver.choose(seed)] if name else self._resolver.addresses(seed)
-            wanted |= {address: (name, seed) for address in found if address}
+            addresses = [self._resolver.choose(seed)] if name else self._resolver.addresses(seed)
+            wanted |= {address: (name, seed) for address in addresses if address}
             if fault := self._resolver.fault(seed):
                 self._faults[seed] = fault
         for address in [known for known, call in self._calls.items() if wanted.get(known) != (call.name, call.seed)]:
@@ -191,8 +193,8 @@ class Meeting:
     def _say(self, messages: Sequence[tuple[str, FoundingQuestion | Here]]) -> None:
         """Queue messages, each for the server with that name. "" stands for all servers."""
         for call in self._calls.values():
-            said = [message for name, message in messages if name in ("", call.name)]
-            call.unsaid += [encode_greeting(Greeting(self._proof, message)) for message in said]
+            addressed = [message for name, message in messages if name in ("", call.name)]
+            call.unsaid += [encode_greeting(Greeting(self._proof, message)) for message in addressed]
 
     def _go_on(self, address: str, call: _Call, now: float) -> None:
         connection = call.connection
@@ -227,8 +229,8 @@ class Meeting:
                 self._say(self._talk.answered(call.name, answer))
 
     def _explain(self, now: float) -> None:
-        """Log why this server is still alone: after some seconds, when the reason changes, and once
-        a minute."""
+        """Log why this server has not joined yet: after a few seconds, when the reason changes, and
+        once a minute."""
         if now < self._leader_at + _TELL_AGAIN or self._alone_since is None:
             return
         if now < max(self._alone_since, self._tell_at) + _TELL_AFTER:

@@ -1,8 +1,8 @@
-"""One server's side of the conversation in which a cluster is founded. It follows the rules of
-`protocol.py` and returns the messages to send.
+"""One participant in the bootstrap protocol. It applies the rules of `protocol.py` and returns the
+messages to send.
 
-The caller transports them, and calls `turn` about once a second while no leader is heard. `turn`
-repeats what is still needed, because any message may be lost.
+The caller transports them, and calls `turn` about once a second while there is no leader. `turn`
+retransmits whatever is still needed, because any message may be lost.
 """
 
 import uuid
@@ -32,11 +32,12 @@ ToSay: TypeAlias = list[tuple[str, FoundingQuestion]]
 """Messages to send, each with the name of its receiver."""
 
 _FOUNDER = ""
-"""Key in `obstacles` for the server that asks, which may claim to be the founder under any name."""
+"""Key in `obstacles` for the sender of a prepare, which may claim to be the proposer under any
+name."""
 
 
 class BootstrapTalk:
-    """What one server has promised, asked and heard while a cluster is founded."""
+    """One server's state in the bootstrap protocol, as proposer or acceptor."""
 
     def __init__(
         self,
@@ -49,9 +50,9 @@ class BootstrapTalk:
         cluster_id: Callable[[], str],
         draw_id: Callable[[], str] = lambda: uuid.uuid4().hex,
     ) -> None:
-        """Create the conversation.
+        """Create the participant.
 
-        - `names` are the founding servers. This server need not be one of them.
+        - `names` are the bootstrapping servers. This server need not be one of them.
         - `write` must make a record durable before it returns.
         - `cluster_id` returns the cluster that this server belongs to, or "".
         """
@@ -64,18 +65,18 @@ class BootstrapTalk:
         self._led_cluster_id = cluster_id
         self._draw_id = draw_id
         self.wanted = False
-        """Whether this server was told to found the cluster, by an operator or by another server."""
+        """Whether an operator or another server has requested a bootstrap."""
         self._asking = False
-        """Whether this process has asked the others under the ballot in its record."""
+        """Whether this process is in the prepare phase of the ballot in its record."""
         self._heard: Ballot = NO_BALLOT
-        """The highest ballot that another server has named."""
+        """The highest ballot seen from another server."""
         self._acting: set[str] = set()
-        """Names of the other servers that are known to act on the same configuration."""
+        """Names of the other servers known to have committed the same configuration."""
         self._answers: dict[str, Free | Belongs] = {}
-        """The last answer of each server to the founder's ballot."""
+        """Each server's latest response to the proposer's ballot."""
         self._telling = Found(record.told, record.configuration) if record.configuration else None
         self.obstacles: dict[str, str] = {}
-        """What prevents the founding until an operator corrects it, by the other server's name."""
+        """Problems that block the bootstrap until an operator fixes them, by server name."""
 
     @property
     def is_founder(self) -> bool:
@@ -83,8 +84,8 @@ class BootstrapTalk:
 
     @property
     def configuration(self) -> Configuration | None:
-        """Return the configuration with which the log must begin, or None. The founder campaigns as
-        soon as it has its log, so it waits until a majority acts on the configuration."""
+        """Return the log's initial configuration, or None. The proposer campaigns as soon as it has
+        a log, so it waits until a majority has committed the configuration."""
         waits = self.is_founder and 2 * (1 + len(self._acting)) <= len(self._names)
         return None if waits else self._record.configuration
 
@@ -97,7 +98,7 @@ class BootstrapTalk:
         """Return the names of the servers that this one waits for."""
         return [name for name in self._others if name not in self._answers] if self.is_founder else [*self._names[:1]]
 
-    # --- asking and telling -------------------------------------------------------------------------------------------
+    # --- --- proposer -----------------------------------------------------------------------------------------------------
 
     def turn(self) -> ToSay:
         """Return the messages to send now. Raises: StorageError."""
@@ -117,12 +118,13 @@ class BootstrapTalk:
         self._conclude()
         if self.wanted and not self.is_founder and self._telling is None:
             return [(name, Wanted(self._me.id)) for name in self._names[:1]]
-        question = Ask(self._record.promised, self._cluster_name, self._names)
-        said: ToSay = [(name, question) for name in self._others if self._asking]
-        return said + self._tell()
+        prepare = Ask(self._record.promised, self._cluster_name, self._names)
+        prepares: ToSay = [(name, prepare) for name in self._others if self._asking]
+        return prepares + self._tell()
 
     def _must_ask(self) -> bool:
-        """Return whether the founder needs a new ballot. Each stands for one configuration."""
+        """Return whether the proposer needs a new ballot. Each ballot carries only one
+        configuration."""
         if self._asking and self._heard > self._record.promised:
             return True
         if self._record.configuration is not None:
@@ -133,13 +135,13 @@ class BootstrapTalk:
         return not self._asking
 
     def give_up(self) -> None:
-        """Stop asking, until somebody wants a cluster again."""
+        """Stop proposing until a bootstrap is requested again."""
         self.wanted = False
         self.obstacles.clear()
 
     def answered(self, name: str, answer: FoundingAnswer) -> ToSay:
-        """Handle the answer of the server that is reached by this name. Returns the messages that
-        follow from it at once. Raises: StorageError."""
+        """Handle a response from the server reached under this name. Return the messages to send
+        immediately. Raises: StorageError."""
         sender = answer.member.id if isinstance(answer, Free) else answer.sender
         self.obstacles.pop(name, None)
         if isinstance(answer, Belongs) and answer.cluster_id == self._cluster_id():
@@ -164,7 +166,8 @@ class BootstrapTalk:
         return []
 
     def _is_to_be_told(self, answer: Belongs) -> bool:
-        """Return whether this server is in the other's cluster without knowing it."""
+        """Return whether this server is in the sender's configuration but has not committed it
+        yet."""
         bootstrapped = answer.configuration
         return (
             self._record.configuration is None
@@ -189,16 +192,16 @@ class BootstrapTalk:
         return Configuration(self._draw_id(), self._cluster_name, members)
 
     def _tell(self) -> ToSay:
-        found = self._telling
-        if found is None:
+        commit = self._telling
+        if commit is None:
             return []
-        members = {member.name for member in found.configuration.members}
-        return [(name, found) for name in self._others if name in members]
+        members = {member.name for member in commit.configuration.members}
+        return [(name, commit) for name in self._others if name in members]
 
-    # --- answering ----------------------------------------------------------------------------------------------------
+    # --- --- acceptor -----------------------------------------------------------------------------------------------------
 
     def heard(self, message: FoundingQuestion) -> FoundingAnswer | None:
-        """Handle a question and return the answer, if there is one. Raises: StorageError."""
+        """Handle a request and return the response, if any. Raises: StorageError."""
         if isinstance(message, Wanted):
             if cluster_id := self._cluster_id():
                 return Belongs(NO_BALLOT, self._me.id, cluster_id, self._record.configuration)
@@ -210,8 +213,8 @@ class BootstrapTalk:
             return Refused(self._me.id, f"server {self._me.name}: {error}")
 
     def _answer(self, message: Ask) -> FoundingAnswer:
-        founder = server_name(message.ballot[1])
-        if reason := self._difference(message, founder):
+        proposer = server_name(message.ballot[1])
+        if reason := self._difference(message, proposer):
             self.obstacles[_FOUNDER] = reason
             return Refused(self._me.id, reason)
         self.obstacles.pop(_FOUNDER, None)
@@ -220,7 +223,7 @@ class BootstrapTalk:
         return reply
 
     def _difference(self, message: Ask, founder: str) -> str:
-        """Return what prevents these two servers from founding a cluster together, or ""."""
+        """Return the mismatch that prevents the two servers from bootstrapping together, or ""."""
         if message.cluster_name != self._cluster_name:
             return (
                 f"server {founder} calls its cluster {message.cluster_name}, server {self._me.name} calls it"
@@ -248,7 +251,7 @@ class BootstrapTalk:
         return Belongs(message.ballot, self._me.id, cluster_id, own)
 
     def _keep(self, record: BootstrapRecord) -> None:
-        """Write a changed record to the disk. A promise counts only once it is there."""
+        """Persist a changed record. A promise is valid only once it is durable."""
         if record != self._record:
             self._write(record)
             self._record = record

@@ -1,30 +1,30 @@
-"""How servers agree on the cluster that they found together. Pure functions; `participant.py`
-applies them, and others send the messages.
+"""The bootstrap protocol: Paxos-like agreement on a cluster's initial configuration. Pure
+functions; `participant.py` applies them.
 
-All founding servers know each other's names. The server with the first name is the *founder* and
-asks the others:
+All bootstrapping servers know each other's names. The server whose name sorts first is the
+*proposer*. The message classes are in parentheses:
 
-    founder                            each other server
-    promises itself to ballot 1
-    Ask 1 ───────────────────────────► promises itself to ballot 1
-          ◄─────────────────────────── Free 1, with its identity, key and addresses
-    acts on a configuration of all
-    Found 1 ─────────────────────────► acts on the same configuration
+    proposer                                each other server
+    promises ballot 1
+    prepare 1 (Ask) ──────────────────────► promises ballot 1
+                    ◄────────────────────── promise 1 (Free), with its id, key and addresses
+    commits a configuration of all servers
+    commit 1 (Found) ─────────────────────► commits the same configuration
 
-A server *acts* on a configuration once it is on its disk. From then on the server belongs to that
-cluster for ever.
+A server has *committed* a configuration once that is on its disk. It then belongs to that cluster
+permanently.
 
-The same servers must never found two clusters, whatever crashes, or is repeated, lost or late (rule
-77). These rules ensure it:
+The same servers must never bootstrap two clusters, despite crashes and duplicated, lost or delayed
+messages (rule 77). These rules ensure it:
 
-1. The founder needs the promises of *all* others, under one ballot.
-2. A promise is on disk before it is given, and only a higher ballot replaces it.
-3. A server acts on a configuration only if it has promised itself to that very ballot.
-4. Under one ballot only one configuration is told.
+1. The proposer needs promises from *all* other servers, for one ballot.
+2. A promise is durable before it is sent, and only a higher ballot replaces it.
+3. A server commits a configuration only if it has promised exactly that ballot.
+4. Only one configuration is sent per ballot.
 
-If the founder loses its disk, it comes back with a new identity under the old name. So there may
-have been two founders. If one of them finds a cluster that the other has founded, it founds none.
-It tells that cluster's configuration to the servers that still wait for it.
+If the proposer loses its disk, it returns as a new incarnation under the old name, so there may
+have been two proposers. If one discovers a cluster that the other bootstrapped, it creates none,
+and forwards that cluster's configuration to the servers still waiting for it.
 
 `tests/unit/server/bootstrap/search.py` runs these functions through every order of events.
 """
@@ -39,15 +39,16 @@ from coordd.types import Configuration, Member, ServerId
 
 
 def ask(record: BootstrapRecord, founder: ServerId, heard: Ballot) -> BootstrapRecord:
-    """Promise the founder to a new ballot, higher than any that it has used or `heard` of."""
+    """Return the proposer's record with a new ballot, higher than any it has used or seen
+    (`heard`)."""
     return replace(record, promised=(max(record.promised[0], heard[0]) + 1, founder))
 
 
 def answer(
     record: BootstrapRecord, me: Member, cluster_id: str, ballot: Ballot
 ) -> tuple[BootstrapRecord, Free | Belongs | Overtaken]:
-    """Answer `Ask`. The returned record must be on disk before the answer is sent. `cluster_id` is
-    the cluster that this server belongs to, perhaps only by the word of a leader, or ""."""
+    """Handle a prepare (`Ask`). The returned record must be durable before the response is sent.
+    `cluster_id` is this server's cluster, possibly known only from a leader, or ""."""
     if cluster_id:
         return record, Belongs(ballot, me.id, cluster_id, record.configuration)
     if ballot < record.promised:
@@ -62,15 +63,18 @@ def conclude(
     others: Collection[str],
     found: Callable[[tuple[Member, ...]], Configuration],
 ) -> Configuration | None:
-    """Return the configuration that the founder may tell under its newest ballot, or None if there
-    is none yet. `answers` holds the answers to that ballot by the servers' names. `found` makes the
-    configuration of a new cluster. The founder must have the result on disk (`act`) before it tells
-    anybody, unless it is that of a cluster without this founder."""
+    """Return the configuration that the proposer may send under its latest ballot, or None if there
+    is none yet.
+
+    `answers` holds the responses to that ballot by server name. `create` builds the configuration
+    of a new cluster. The proposer must persist the result (`commit`) before sending it, unless it
+    describes a cluster without this proposer.
+    """
     own = record.configuration
     members = [a for a in answers.values() if isinstance(a, Belongs)]
-    remote = [a for a in members if own is None or a.cluster_id != own.cluster_id]
-    if remote:
-        return None if own else next((a.configuration for a in remote if a.configuration), None)
+    foreign = [a for a in members if own is None or a.cluster_id != own.cluster_id]
+    if foreign:
+        return None if own else next((a.configuration for a in foreign if a.configuration), None)
     if not all(name in answers for name in others):
         return None
     if own is not None:
@@ -80,7 +84,8 @@ def conclude(
 
 
 def act(record: BootstrapRecord, me: ServerId, ballot: Ballot, configuration: Configuration) -> BootstrapRecord | None:
-    """Return the record of a server that acts on this configuration, or None if it must not."""
+    """Return the record with this configuration committed, or None if the server must not commit
+    it."""
     own = record.configuration
     if ballot != record.promised or configuration.member(me) is None or (own is not None and own != configuration):
         return None

@@ -1,9 +1,8 @@
-"""Measure how far the servers' clocks differ, for operators. Nothing in coordd depends on it, so a
-wrong clock would be noticed nowhere else.
+"""Measures clock skew between servers, for operators. Nothing in coordd depends on wall clocks
+agreeing, so skew would otherwise go unnoticed.
 
-Each answer to a heartbeat carries the follower's time of day. The leader compares the answers with
-its own clock, and tells each server in its heartbeats how far that server's clock is ahead. Older
-versions ignore these fields.
+Each heartbeat response carries the follower's wall-clock time. The leader compares these with its
+own clock, and reports each server's skew in its heartbeats. Older versions ignore these fields.
 """
 
 import time
@@ -19,15 +18,15 @@ from coordd.server.runtime.metrics import ServerMetrics
 from coordd.types import ServerId
 
 MAX_SECONDS = 5.0
-"""Difference of clocks from which on there is a warning. It includes the time that a message takes."""
+"""The skew that triggers a warning. It includes message latency."""
 _ANSWERS = 16
-"""Number of kept answers of each server. Only the fastest counts, as others may be delayed."""
+"""Samples kept per server. Only the least delayed one is used."""
 _MIN_ANSWERS = 4
-"""Number of answers that a new leader needs from each server before it judges clocks."""
+"""Samples that a new leader needs from each server before it reports skew."""
 
 
 class Clocks:
-    """The differences between the clocks of the servers, as one server knows them."""
+    """One server's view of the clock skew in the cluster."""
 
     def __init__(
         self, observed: ServerMetrics, report: Callable[[LogEvent], None], wall: Callable[[], float] = time.time
@@ -37,10 +36,10 @@ class Clocks:
         self.wall = wall
         """Returns the time of day, in seconds of the Unix epoch."""
         self._answers: dict[ServerId, deque[float]] = {}
-        """By how many seconds each follower's clock was ahead, for its last answers."""
+        """Recent samples per follower: how many seconds its clock was ahead."""
 
     def stamped(self, message: RaftMessage) -> RaftMessage:
-        """Return the message with this server's information about clocks."""
+        """Return the message with its clock field filled in."""
         if isinstance(message, HeartbeatResponse):
             return msgspec.structs.replace(message, wall=self.wall())
         if isinstance(message, Heartbeat):
@@ -61,8 +60,8 @@ class Clocks:
             del self._answers[gone]
 
     def ahead_of_others(self, server: ServerId) -> float | None:
-        """Return by how many seconds a server's clock is ahead of most others, or None if that is
-        not known. Small differences count as 0."""
+        """Return how many seconds a server's clock is ahead of the median, or None if unknown. Skew
+        below the threshold counts as 0."""
         if not self._answers or any(len(answers) < _MIN_ANSWERS for answers in self._answers.values()):
             return None
         clocks = {peer: max(answers) for peer, answers in self._answers.items()}

@@ -1,7 +1,7 @@
-"""Tell which servers have free disk space, and whether this one has some for its state.
+"""Tracks which servers have free disk space, and whether the local state can be written.
 
-A server with a full disk says so in its answers to heartbeats, by the priority
-`raft.progress.FULL`. So other servers are preferred as leader (`raft.priority`).
+A server with a full disk reports the priority `raft.progress.FULL` in its heartbeat responses, so
+other servers are preferred as leader (`raft.priority`).
 """
 
 from collections.abc import Callable
@@ -18,13 +18,13 @@ from coordd.types import ServerId
 
 
 def without_space(message: HeartbeatResponse) -> HeartbeatResponse:
-    """Return the message as a server with a full disk sends it."""
+    """Return the response with the priority that signals a full disk."""
     return msgspec.structs.replace(message, priority=FULL)
 
 
 def quorum_has_space(replica: Replica) -> bool:
-    """Return whether a majority could store new entries. This server is assumed to have space, and
-    so are those that were not heard."""
+    """Return whether a quorum could store new entries. This server, and servers that have not
+    responded yet, are assumed to have space."""
     leading = replica.leading
     if leading is None:
         return True
@@ -33,7 +33,7 @@ def quorum_has_space(replica: Replica) -> bool:
 
 
 def successor(replica: Replica, now: float) -> ServerId | None:
-    """Return the fittest server with space, to which a leader with a full disk should hand over."""
+    """Return the best successor with free space, for a leader whose disk is full."""
     leading = replica.leading
     if leading is None or leading.transfer is not None:
         return None
@@ -44,10 +44,10 @@ _PAUSE_SECONDS = 0.2
 
 
 class StateSpace:
-    """Whether one server's state lacks disk space. Writing is tried again after 0.2 s."""
+    """Tracks whether the state is out of disk space. Writes are retried after 0.2 s."""
 
     def __init__(self, meet: Callable[[DiskFullError], None]) -> None:
-        """`meet` is called once each time the space runs out."""
+        """`on_full` is called once each time space runs out."""
         self._meet = meet
         self.lacking = False
         """Whether there was no space, and no later write has succeeded."""
@@ -55,7 +55,6 @@ class StateSpace:
         self._again_at = 0.0
 
     def look(self, now: float) -> None:
-        """End the pause if it is over."""
         if now >= self._again_at:
             self.pausing = False
 
@@ -69,8 +68,8 @@ class StateSpace:
         self.lacking = self.pausing = False
 
     def commit(self, machine: Machine, now: float, *, behind: bool) -> bool:
-        """Commit the state's changes. Returns False without space. If entries still wait to be
-        applied (`behind`), a success does not prove that there is enough."""
+        """Commit the state's changes. Return False if the disk is full. While entries remain to be
+        applied (`behind`), success does not prove that there is enough space."""
         self.look(now)
         if self.pausing:
             return False

@@ -1,19 +1,19 @@
-"""Connect the consensus core with the log, the network and the state.
+"""Drives the consensus core, and connects it to the log, the network and the state machine.
 
-The core (`coordd.raft`) does no input or output. `Node` tells it each event, such as a message, a
-finished write or a passed deadline. The core answers with an `Output`, and `Node` does what that
-asks for, in the order that `raft/output.py` prescribes. An example, on a follower:
+The core (`coordd.raft`) does no I/O. `Node` steps it with each event, such as a message, a finished
+write or an expired timer, and carries out the resulting `Output` in the order that `raft/output.py`
+prescribes. An example on a follower:
 
-1. `receive` passes an append of the leader to the core.
-2. The core asks to write the entries, and to answer the leader once they are durable. `Node` hands
-   the write to the log writer and holds the answer back.
-3. The writer reports that the write is done. `completed` tells the core and sends the answer.
+1. `receive` passes the leader's append to the core.
+2. The core outputs a write, and a response to send once that is durable. `Node` submits the write
+   to the log writer and holds the response back.
+3. The writer reports completion. `completed` steps the core and sends the response.
 4. Once the core knows that the entries are committed, `apply_some` applies them to the state.
 
 `Node` has no sockets, threads or clock of its own, so the daemon and the simulator run the same
-code. Only one thread may call it. Each method takes `now` in monotonic seconds, and finishes all
-its work except what waits for a completion. If one raises InvariantError or StorageError, the
-process must end.
+code. It is single-threaded. Each method takes `now` in monotonic seconds, and finishes all work
+that does not depend on a completion. If a method raises InvariantError or StorageError, the process
+must exit.
 """
 
 from collections import deque
@@ -53,7 +53,7 @@ from coordd.types import Base, Index, ServerId, SnapshotMeta, Term
 
 
 class Node(Role):
-    """One server's consensus and state, without its clients."""
+    """One server's Raft core and state machine, without client handling."""
 
     def __init__(self, deps: Deps, machine: Machine, snapshots: Snapshots) -> None:
         self.raft = raft = deps.raft
@@ -61,7 +61,7 @@ class Node(Role):
         self.observed = deps.server_metrics
         self.reserve = deps.reserve
         self._clock = deps.clock
-        self.clocks = Clocks(deps.server_metrics, lambda fact: self.on_fact(fact), deps.wall)
+        self.clocks = Clocks(deps.server_metrics, lambda event: self.on_fact(event), deps.wall)
         self._staleness = Staleness()
         self._writer = deps.writer
         self._links = deps.links
@@ -76,11 +76,11 @@ class Node(Role):
         self._compacting = False
         self._replay = Replay(raft.replica, deps.writer)
         self._lost: set[ServerId] = set()
-        """Peers to whom a message was dropped since the last call of `look_at_links`."""
+        """Peers to which a message was dropped since the last `check_links`."""
         self._unreachable: frozenset[ServerId] = frozenset()
         self._log_full = False
         self._space = StateSpace(self._meet_full_disk)
-        self._faults = Faults("server", lambda facts: self.on_fact(LogEvent("request failed", {**facts})))
+        self._faults = Faults("server", lambda fields: self.on_fact(LogEvent("request failed", {**fields})))
         self.committed: Index = 0
         """Index up to which entries may be applied."""
         self.next_deadline = 0.0
@@ -99,8 +99,8 @@ class Node(Role):
     # --- starting -----------------------------------------------------------------------------------------------------
 
     def start(self, me: ServerId, boot: int, recovered: Recovered, now: float) -> None:
-        """Start the core with what the storage has recovered. Raises: DamagedError if the log and
-        the state contradict each other and no other server can help."""
+        """Start the core from the recovered data. Raises: DamagedError if the log and the state are
+        inconsistent and no other server can repair that."""
         machine, base = self.machine, recovered.base
         self.state_file = base.state_file
         self.refill.lost = machine.applied < base.index
@@ -133,7 +133,7 @@ class Node(Role):
         if self.refill.lost:
             self._tell_lost("it lies below the beginning of the log", now)
 
-    # --- what happens ---------------------------------------------------------------------------------------------------
+    # --- --- events -------------------------------------------------------------------------------------------------------
 
     def receive(self, message: RaftMessage, now: float) -> None:
         """Handle a message. The caller must have authenticated its sender."""
@@ -143,20 +143,20 @@ class Node(Role):
             self._snapshots.expect(message.sender, message.session, message.term, message.snapshot, now)
 
     def tick(self, now: float) -> None:
-        """Handle the passing of time. To be called when `next_deadline` is reached."""
+        """Process timers. Call this when `next_deadline` is reached."""
         since = self._writer.pending_since
         stalled = since is not None and now - since > self.raft.replica.election_timeout / 2 and not self._log_full
         self._step(events.Ticked(disk_stalled=stalled, leader_gone=self.leader_gone()), now)
         self._hand_over_if_full(now)
 
     def leader_gone(self) -> bool:
-        """Return whether the leader can't be reached: its process has probably ended."""
+        """Return whether the leader is unreachable, which suggests that its process has exited."""
         replica = self.raft.replica
         return replica.leader not in (None, replica.me) and not self._links.reaches(replica.leader)
 
     def _hand_over_if_full(self, now: float) -> None:
-        """Hand leadership over if this disk is full and another server has space. Otherwise this
-        one goes on leading and answers reads."""
+        """Transfer leadership if this disk is full and another server has space. Otherwise stay
+        leader and keep serving reads."""
         if self.disk_full and (target := successor(self.raft.replica, now)):
             self.transfer(target, now)
 
@@ -168,17 +168,17 @@ class Node(Role):
             case WritesDone(sequence=sequence, seconds=seconds):
                 self.observed.fsync_seconds = seconds
                 if (seconds >= SLOW_WRITE_SECONDS or self.observed.slow_writes) and (
-                    fact := self.observed.written(seconds)
+                    event := self.observed.written(seconds)
                 ):
-                    self.on_fact(fact)
+                    self.on_fact(event)
                 self._persisted = sequence
                 self._step(events.Persisted(sequence), now)
                 if self._after_persist:
                     self._release()
             case LogRead(peer=peer) if peer == self.raft.replica.me:
                 self._replay.arrived(completion.slice)
-            case LogRead(peer=peer, session=session, previous_term=previous_term, slice=piece):
-                self._step(events.EntriesRead(peer, session, previous_term, piece), now)
+            case LogRead(peer=peer, session=session, previous_term=previous_term, slice=entries):
+                self._step(events.EntriesRead(peer, session, previous_term, entries), now)
             case LogCompacted(base=base) if self.refill.adopting is None:
                 self._compacting = False
                 self.observed.compactions += 1
@@ -206,11 +206,12 @@ class Node(Role):
         return answer
 
     def read(self, read: int, now: float) -> None:
-        """Ask for a read index. `on_reads` is called with it, possibly before this method returns."""
+        """Request a read index. `on_reads` is called with it, possibly before this method
+        returns."""
         self._step(events.ReadRequested(read), now)
 
     def found(self, event: events.Bootstrapped, now: float) -> ProposalAnswer:
-        """Found a new cluster by writing its entry 1."""
+        """Bootstrap a new cluster by writing entry 1."""
         return self._step(event, now).change or Refusal.HAS_LOG
 
     def change(self, event: events.ChangeRequested, now: float) -> ProposalAnswer:
@@ -230,7 +231,7 @@ class Node(Role):
             self._step(event, now)
 
     def look_at_links(self, connected: frozenset[ServerId], now: float) -> None:
-        """Tell the core which peers have lost a message, and which can be reached again."""
+        """Report to the core which peers had a message dropped, and which have reconnected."""
         lost, self._lost = self._lost, set()
         for peer in sorted(self._unreachable & connected):
             self._step(events.PeerConnected(peer), now)
@@ -239,8 +240,8 @@ class Node(Role):
         self._unreachable = (self._unreachable | lost) - connected
 
     def answerable(self, error: Exception) -> RequestError:
-        """Return the error to send to a client whose request has raised this exception. Raises: the
-        same exception, if the process must end because of it."""
+        """Convert an exception from a request into the error for the client. Raises: the same
+        exception if it is fatal."""
         if isinstance(error, RequestError):
             return error
         if isinstance(error, CoorddError):
@@ -262,8 +263,8 @@ class Node(Role):
         )
 
     def apply_some(self, max_entries: int, now: float) -> AppliedBatch | None:
-        """Apply committed entries during a time slice, at most `max_entries`. Returns None if there
-        were none to apply."""
+        """Apply up to `max_entries` committed entries within one time slice. Return None if there
+        were none."""
         if self._space.pausing:
             self._space.look(now)
         if not self.behind:
@@ -273,14 +274,14 @@ class Node(Role):
         if piece is None:
             return None
         entries = list(zip(piece.terms(), piece.entries, strict=True))
-        some: Iterable[tuple[Term, bytes]] = entries
+        batch: Iterable[tuple[Term, bytes]] = entries
         if len(entries) > 1:
-            some = until(begin_slice(self._clock), self.machine.read_ahead(first, entries))
+            batch = until(begin_slice(self._clock), self.machine.read_ahead(first, entries))
         self.machine.on_progress = self.on_progress
         try:
-            # Held changes are written to the disk together later. While the disk is full, nothing
-            # is held, so that little space is needed at a time.
-            applied = self.machine.apply(first, some, held=not self.disk_full)
+            # Held changes are written later in one batch. While the disk is full nothing is held,
+            # so that each write needs little space.
+            applied = self.machine.apply(first, batch, held=not self.disk_full)
         except DiskFullError as error:
             self._space.refused(error, now)
             return None
@@ -301,7 +302,7 @@ class Node(Role):
         return self._space.commit(self.machine, now, behind=self.machine.applied < self.committed)
 
     def renew_reserve(self, now: float) -> None:
-        """Fill up the reserve of disk space again. Writes that wait for space come first."""
+        """Reallocate the disk reserve, unless writes are waiting for space."""
         if not self._log_full and not self._space.lacking:
             self.reserve.renew(now)
         self.observed.disk_lacks_bytes = self.reserve.lacks if self.disk_full else 0
@@ -309,9 +310,9 @@ class Node(Role):
     # --- compaction ---------------------------------------------------------------------------------------------------
 
     def compact(self, up_to: Index, now: float) -> bool:
-        """Drop log entries up to this index, or to a lower one that the core chooses. The state
-        must hold them durably. Returns False if no compaction is running afterwards: the caller has
-        to ask again."""
+        """Compact the log up to this index, or a lower one that the core chooses. The state must
+        hold those entries durably. Return False if no compaction is running afterwards; the caller
+        must then retry."""
         if self._compacting:
             return False
         index = self._step(events.CompactionAsked(up_to), now).compact
@@ -325,14 +326,14 @@ class Node(Role):
         return self._compacting
 
     def _change_over(self, state_file: str, machine: Machine) -> None:
-        """Replace the state with that of an installed snapshot, named in the log."""
+        """Switch to the state of an installed snapshot, once the log refers to it."""
         now = self._clock()
         snapshot = self._installing or self.refill.adopting
         invariant(snapshot is not None, "a snapshot was installed that nobody asked for", state_file=state_file)
         if snapshot is None:
             return
         if snapshot.index < self.machine.applied:
-            # The log had lost its end, so the state goes back to an older index.
+            # The log had lost its tail, so the state reverts to an older index.
             self._staleness = Staleness()
         self.machine.close()
         self.machine = machine
@@ -347,18 +348,18 @@ class Node(Role):
         self._step(events.SnapshotInstalled(snapshot) if replaced else events.StateRestored(snapshot.index), now)
         self.on_machine()
 
-    # --- a state that is lost -----------------------------------------------------------------------------------------
+    # --- --- lost state ---------------------------------------------------------------------------------------------------
 
     def lose_state(self, reason: str, now: float) -> None:
-        """Stop using a damaged state, keep it as evidence, and ask the leader for another one.
-        Raises: DamagedError if there is no other server."""
+        """Quarantine a corrupt state, and request a new one from the leader. Raises: DamagedError
+        if there is no other server."""
         if not self.has_state:
             return
         if not others_of(self.configuration, self.raft.replica.me):
             raise DamagedError(f"the state file {self.state_file} is damaged ({reason}): restore a backup of it")
         self.machine.close()
         self._snapshots.set_aside(self.state_file)
-        self.machine = Machine.open(":memory:")  # an empty one, from which nothing is answered
+        self.machine = Machine.open(":memory:")  # an empty placeholder that serves no requests
         self.refill.lost = True
         self._staleness = Staleness()
         self._tell_lost(reason, now)
@@ -369,10 +370,10 @@ class Node(Role):
         self.on_fact(LogEvent("state lost", {"reason": reason, "base": self.raft.replica.log.base_index}))
         self._step(events.StateLost(), now)
 
-    # --- what must be done --------------------------------------------------------------------------------------------
+    # --- --- carrying out the core's output -------------------------------------------------------------------------------
 
     def _step(self, event: events.Event, now: float) -> Output:
-        """Pass an event to the core, and do what its output asks for."""
+        """Step the core with an event, and carry out its output."""
         try:
             out = self.raft.step(event, now)
             self._do(out, now)
@@ -384,7 +385,7 @@ class Node(Role):
         return out
 
     def _do(self, out: Output, now: float) -> None:
-        """Do what an output of the core asks for, in the prescribed order."""
+        """Carry out the core's output in the prescribed order."""
         if out.write is not None:
             self._submitted = out.write.sequence
             self._writer.submit(out.write)
@@ -408,9 +409,9 @@ class Node(Role):
             self._snapshots.expect(*out.expect_snapshot, now)
         if out.reads_ready:
             self.on_reads(out.reads_ready)
-        for fact in out.facts:
-            self.observed.count(fact)
-            self.on_fact(fact)
+        for event in out.facts:
+            self.observed.count(event)
+            self.on_fact(event)
         if out.configuration_changed:
             self.clocks.keep_only([member.id for member in self.members])
             self.on_configuration()
@@ -418,7 +419,7 @@ class Node(Role):
             self.on_leadership()
 
     def _install(self, snapshot: SnapshotMeta) -> None:
-        """Begin to replace log and state. Nothing is applied until `_change_over`."""
+        """Start replacing the log and the state. Nothing is applied until `_switch_state`."""
         self._installing = snapshot
         state_file = self._snapshots.adopt(snapshot)
         configuration, at = snapshot.configuration, snapshot.configuration_index
@@ -426,8 +427,8 @@ class Node(Role):
         self._writer.submit(InstallBase(base))
 
     def _hold(self, messages: list[RaftMessage]) -> None:
-        """Hold messages back until the newest write is durable. Equal ones are kept only once,
-        since a leader repeats its requests to a server whose disk hangs."""
+        """Hold messages until the newest write is durable. Deduplicate them, since a leader keeps
+        retrying a server whose disk is stalled."""
         if self._after_persist and self._after_persist[-1][0] == self._submitted:
             waiting = self._after_persist[-1][1]
             waiting += [message for message in messages if message not in waiting]
@@ -450,14 +451,14 @@ class Node(Role):
                 self.observed.dropped += 1
                 self._lost.add(message.receiver)
 
-    # --- what others read off -----------------------------------------------------------------------------------------
+    # --- --- status -------------------------------------------------------------------------------------------------------
 
     @property
     def disk_full(self) -> bool:
-        """Return whether this server lacks disk space, for its reserve too. Only writes that free
-        space are accepted then."""
+        """Return whether this server is out of disk space, or its reserve is incomplete. Only
+        writes that free space are accepted then."""
         return self._log_full or self._space.lacking or not self.reserve.whole
 
     def lacks_space(self) -> bool:
-        """Return whether new writes might find no space, on this server or on a majority."""
+        """Return whether new writes might hit a full disk, on this server or on a quorum."""
         return self.disk_full or not quorum_has_space(self.raft.replica)

@@ -1,4 +1,4 @@
-"""What a server can do at the moment: lead, or answer from its state."""
+"""A server's current role, and the availability and staleness of its state."""
 
 from collections.abc import Callable
 
@@ -9,10 +9,12 @@ from coordd.types import Configuration, Index, Member, SnapshotMeta
 
 
 class Staleness:
-    """The age of one server's state, in monotonic seconds (rule 63). The core knows a commit index,
-    and a time at which no higher one existed (`Raft.vouched`). Once the state has applied that
-    index, it is as young as that time. So a state that always lags a little under load still has a
-    known age."""
+    """The staleness of the local state, in monotonic seconds (rule 63).
+
+    The core knows a commit index, and a time at which no higher one existed (`Raft.vouched`). Once
+    the state has applied that index, it is current as of that time. So even a state that always
+    lags slightly under load has a known age.
+    """
 
     def __init__(self) -> None:
         self._current_at: float | None = None
@@ -20,8 +22,8 @@ class Staleness:
         """A commit index and a time at which a state with that index is complete."""
 
     def note(self, applied: Index, commit: Index, at: float) -> None:
-        """Note the applied index, and that no entry above `commit` was committed before `at`. To be
-        called after entries were applied, and before `age`."""
+        """Record the applied index, and that no entry above `commit` was committed before `at`.
+        Call this after applying entries, and before `age`."""
         if self._mark is not None and applied >= self._mark[0]:
             self._current_at, self._mark = self._mark[1], None
         if self._mark is None and at > float("-inf"):
@@ -36,7 +38,7 @@ class Staleness:
 
 
 class Role:
-    """The part of `Node` that tells its present role and the condition of its state."""
+    """The part of `Node` that reports its role and the status of its state."""
 
     raft: Raft
     machine: Machine
@@ -62,7 +64,7 @@ class Role:
 
     @property
     def members(self) -> tuple[Member, ...]:
-        """Return the members of the cluster, or () before it is founded."""
+        """Return the members of the cluster, or () before bootstrap."""
         return self.configuration.members if self.configuration is not None else ()
 
     @property
@@ -76,8 +78,8 @@ class Role:
         return self._installing is not None or self.refill.adopting is not None
 
     def lease_still_valid(self) -> bool:
-        """Return whether the leader's lease is valid now. Ask after a value was read, because
-        reading took time (rule 60)."""
+        """Return whether the leader's lease is valid now. Check after reading a value, because the
+        read took time (rule 60)."""
         return self.raft.lease_valid(self._clock())
 
     def age(self, now: float) -> float | None:

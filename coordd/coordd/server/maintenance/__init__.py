@@ -1,6 +1,7 @@
-"""Keep the files of log and state small, durable and undamaged.
+"""Background maintenance that keeps the log and state files small, durable and intact.
 
-- `compaction.py` makes the state durable and cuts the log.
-- `snapshots/builder.py` and `snapshots/transfer.py` send the state to followers that need what was cut.
-- `scrubbing.py` and `state_maintenance.py` find damage. `snapshots/resync.py` then gets another state.
+- `compaction.py` checkpoints the state and compacts the log. Followers that need compacted entries
+  get a snapshot (`server/snapshots`).
+- `scrubbing.py` and `state_maintenance.py` detect corruption. `snapshots/resync.py` then replaces
+  the state.
 """

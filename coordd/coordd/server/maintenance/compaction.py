@@ -1,26 +1,26 @@
-"""Make the state durable, and cut the log behind it. This needs no copy of the state.
+"""Checkpoints the state, then compacts the log. This needs no copy of the state.
 
 **Checkpoints.** SQLite first writes changes to its write-ahead log (WAL). A checkpoint moves them
-into the state's file. Helper threads do this, because a sync can take longer than an election
-timeout. A checkpoint has several passes:
+into the state file. Worker threads do this, because a sync can outlast an election timeout. A
+checkpoint has several passes:
 
-1. While much is left in the WAL, a pass runs beside new commits.
-2. For the last pass nothing is applied, so that nothing new comes in.
-3. If nothing is left in the WAL then, the state's file holds everything applied, and the log may be
-   cut.
+1. While much is left in the WAL, passes run concurrently with new commits.
+2. During the last pass no entries are applied, so the WAL does not grow.
+3. If the WAL is then fully checkpointed, the state file holds all applied entries, and the log may
+   be compacted.
 
-**Writing out the WAL.** The WAL need not be durable, but it is written out every few megabytes.
-Otherwise ext4 may write some seconds' worth of it just when the log must become durable, and delay
-that for so long that a busy leader loses its office.
+**WAL writeback.** The WAL need not be durable, but writeback is started every few megabytes.
+Otherwise ext4 may flush several seconds of it during a log sync, and delay that sync until a busy
+leader is deposed.
 
-**What a cut leaves.** Some entries stay as a reserve for slow followers: `trailing_entries`, or
-fewer if these take more than half of `compact_after_bytes`. The other half is for what is written
-before the next cut. Entries also stay while a follower needs them, because they are being sent to it
-or lie behind the snapshot that it gets. But the log never grows larger than the state for this (or
-than `compact_after_bytes`). A follower that lags further gets a newer snapshot.
+**Retention.** Compaction keeps `trailing_entries` for slow followers, or fewer if they exceed half
+of `compact_after_bytes`. The other half is for writes until the next compaction. It also keeps
+entries that are being replicated to a follower, or that follow a snapshot being sent. But for this
+the log never outgrows the larger of the state and `compact_after_bytes`. A follower that lags
+further gets a newer snapshot.
 
-A snapshot that was begun is sent to its end. Only a follower that receives more slowly than the
-cluster writes needs another one each time. Then its link, its disk or `snapshot_mib_per_s` is too
+A snapshot transfer always runs to completion. A follower needs snapshot after snapshot only if it
+receives more slowly than the cluster writes. Then its link, its disk or `snapshot_mib_per_s` is too
 slow.
 """
 
@@ -38,24 +38,25 @@ from coordd.types import Index
 
 _MAX_PASSES = 5
 _PAUSE_SECONDS = 5.0
-"""Pause after a checkpoint that lacked space, and between attempts to free some."""
+"""Delay after a checkpoint hit a full disk, and between attempts to free space."""
 _COMMIT_SECONDS = 1.0
-"""How long a change may be missing in the file for other readers, while more changes come in."""
+"""Under continuous writes, the maximum delay before a change is visible to other readers of the
+file."""
 _MARKS = 16
 """Number of positions that are remembered within half of `compact_after_bytes`."""
 _MUCH_ENTRIES, _MUCH_BYTES = 500, 4 * 1024 * 1024
-"""Applied entries, and their bytes, after which the WAL is written out. Each entry changes some
-pages of 4 KiB, and the WAL contains whole pages."""
+"""Applied entries, or their bytes, that trigger WAL writeback. Each entry dirties a few 4 KiB
+pages, and the WAL holds whole pages."""
 _MIN_OWED = 1024 * 1024
 _WAL_LIMITS = 4
 """Size that the state's WAL may keep, in multiples of `wal_limit_bytes`."""
 
 
 class Compaction:
-    """The checkpoints of one server, and the cuts of its log."""
+    """Schedules one server's state checkpoints and log compactions."""
 
     def __init__(self, node: Node, deps: Deps, snapshots: Callable[[], list[Index]]) -> None:
-        """Create the compaction. `snapshots` returns the indexes of those in use."""
+        """`snapshots` returns the indexes of the snapshots in use."""
         self._node = node
         self._helper = deps.worker
         self._flusher = deps.flusher
@@ -68,7 +69,7 @@ class Compaction:
         """Name of the state file in use, "" without a state, None before the start."""
         self._running = False
         self._passes = 0
-        """Number of passes beside commits in the present checkpoint."""
+        """Number of concurrent passes in the current checkpoint."""
         self._seen: Index = node.machine.applied
         """Index up to which committed changes may already be in the file."""
         self._clock = deps.clock
@@ -78,37 +79,37 @@ class Compaction:
         """Index up to which the state's file is known to hold everything without its WAL."""
         self._not_before = self._shrink_at = 0.0
         self._min_unused = 0
-        """Unused bytes of the state from which on its end may be dropped: see `vacuum.drop_end`."""
+        """Unused bytes required before the next `vacuum.drop_end`."""
         self._looked_at: Index = 0
-        """Applied index when the log's length was last judged."""
+        """The applied index when the log's length was last checked."""
         self._bytes = 0
         """Bytes of the entries that were applied since then."""
         self._half_bytes = raft.compact_after_bytes // 2
         reserve = node.reserve.size
         self._max_owed = max(reserve // 2, _MIN_OWED) if reserve else raft.compact_after_bytes
-        """Most bytes by which the state's file may still have to grow. On a full disk the reserve
-        must have room for them."""
+        """Limit on how much the next checkpoint may grow the state file. On a full disk the reserve
+        must cover it."""
         self._wal_limit = self._wal_kept = _WAL_LIMITS * self._storage.wal_limit_bytes
-        """Size to which the file of the state's WAL is cut when it is begun anew, and the size that
-        it had the last time."""
+        """The size to which the state's WAL file is truncated on reset, and its size after the last
+        reset."""
         self._marks: deque[tuple[Index, int]] = deque([(node.machine.applied, 0)])
-        """Some indexes, each with the value of `_all_bytes` there. The entries behind the first one
-        have at most `_half_bytes`."""
+        """Sampled indexes, each with the value of `_all_bytes` there. The entries after the first
+        sample total at most `_half_bytes`."""
         self._flushing = False
         self._all_bytes = 0
         """Bytes of all entries that were applied since the start."""
         self._flushed_at = self._pass_at = self._turned_at = self._position()
-        """Positions (`_position`) at which the WAL was last written out, the last pass began, and
-        `turn` was last called."""
+        """Positions (`_position`) of the last WAL writeback, the last pass, and the last call of
+        `turn`."""
         self._committed_at = self._last_at
         self._spared: Index = 0
-        """Index up to which the log would have been cut if no follower had needed it, or 0."""
+        """The index of a compaction that was deferred for a follower, or 0."""
         self.checkpoints = 0
         self._obstacle = ""
-        """Why the last checkpoint failed, or "". This is logged once, and so is its end."""
+        """Why the last checkpoint failed, or "". Failure and recovery are each logged once."""
 
     def applied(self, size: int) -> None:
-        """Note that entries with so many bytes were applied."""
+        """Record that `size` bytes of entries were applied."""
         self._bytes += size
         self._all_bytes += size
         if self._all_bytes - self._marks[-1][1] >= self._half_bytes // _MARKS:
@@ -136,14 +137,14 @@ class Compaction:
             self._give_back(now)
 
     def _waits_for_more(self, now: float) -> bool:
-        """Return whether to delay the next commit, so that several changes of a page share one.
-        There is no delay while a checkpoint needs the commit, or while the disk is full."""
+        """Return whether to delay the next commit, to coalesce changes to the same page. Never
+        delay while a checkpoint needs the commit, or while the disk is full."""
         before, self._turned_at = self._turned_at, self._position()
         soon = before == self._turned_at or now - self._committed_at >= _COMMIT_SECONDS
         return not (soon or self._passes or self._due(now) or self._node.disk_full)
 
     def _follow_state(self) -> None:
-        """Begin anew if another state is in use, and free the old file's space."""
+        """If the state was replaced, reset the tracking and release the old file."""
         name = self._node.state_file if self._node.has_state else ""
         if self._state_file is None:
             self._state_file = name
@@ -156,8 +157,8 @@ class Compaction:
             self._look_at_log()
 
     def _look_at_log(self) -> None:
-        """Estimate the log's length after a start, or with another state. If a part of it is not in
-        memory it counts as long, so that it is soon judged how much can be cut."""
+        """Estimate the log's size after a start or a state change. A log that is not fully in
+        memory counts as long, so that compaction is considered soon."""
         log, applied = self._node.raft.replica.log, self._node.machine.applied
         self._looked_at = log.base_index + self._raft.trailing_entries
         self._bytes = log.memory_bytes if log.first == log.base_index + 1 else self._raft.compact_after_bytes
@@ -181,22 +182,22 @@ class Compaction:
         self._move(self._moved_some, last=False)
 
     def _moved_some(self, whole: bool) -> None:
-        """Handle the end of a pass beside commits. If another connection reads the file, the
-        checkpoint begins anew, and nothing has to wait in vain."""
+        """Handle the end of a concurrent pass. If a reader blocked it, restart the checkpoint
+        rather than pause applying for nothing."""
         if not whole:
             self._passes = 0
 
     def _move(self, then: Callable[[bool], None], *, last: bool) -> None:
-        """Run one pass of a checkpoint, and call `then` with whether nothing was left in the WAL, unless the
-        state was replaced meanwhile.
+        """Run one checkpoint pass. Unless the state is replaced meanwhile, call `then` with whether
+        the WAL was fully checkpointed.
 
-        Nothing is written during the `last` pass, or there would always be something left. SQLite syncs the
-        file only if nothing is left. So the passes beside commits sync it themselves, to keep the last one
-        short.
+        Nothing is written during the `last` pass, or the WAL would never drain. SQLite syncs the
+        file only after a full checkpoint, so concurrent passes sync it themselves, to keep the last
+        pass short.
 
-        SQLite up to 3.51.2 may damage a file if one connection writes while another moves a WAL of which
-        everything was moved already (https://www.sqlite.org/wal.html#walresetbug). So a pass beside commits
-        must have something to move.
+        SQLite up to 3.51.2 may corrupt a file if one connection writes while another checkpoints an
+        already fully checkpointed WAL (https://www.sqlite.org/wal.html#walresetbug). So a
+        concurrent pass must always have work to do.
         """
         node = self._node
         name = node.state_file
@@ -218,20 +219,18 @@ class Compaction:
         (self._flusher if last else self._helper).run(move, moved, partial(self._failed, name))
 
     def _fits(self) -> bool:
-        """Return whether the disk has room for the growth of the state's file, if necessary in the
-        place of the reserve. A failed attempt would use up all space with which more could be
-        freed."""
-        reserve, owed = self._node.reserve, owed_bytes(self._node.machine)
-        if reserve.has_free(owed) or (reserve.give_up() and reserve.has_free(owed)):
+        """Return whether the disk has space for the state file's growth, releasing the reserve if
+        necessary. A failed checkpoint would consume the space needed to free more."""
+        reserve, growth = self._node.reserve, owed_bytes(self._node.machine)
+        if reserve.has_free(growth) or (reserve.give_up() and reserve.has_free(growth)):
             return True
         path = self._store.path(self._node.state_file)
         self._wait(DiskFullError(f"no space left for {path}: free some, nothing was changed"), 0.0)
         return False
 
     def _make_space(self, now: float) -> None:
-        """Make space when the last applied entries can't be committed: cut the log, if followers no
-        longer need it, or move changes into the state's file, so that their place in the WAL is
-        free."""
+        """Free space when applied entries can't be committed: compact the log if followers no
+        longer need it, or checkpoint so that the WAL can be reused."""
         machine = self._node.machine
         committed = machine.applied - len(machine.held)
         if self._spared_in_vain(now):
@@ -251,18 +250,20 @@ class Compaction:
         self._wal_kept = shrink_wal(self._node.machine, 0 if full else self._wal_limit, at_once=full)
 
     def _give_back(self, now: float) -> None:
-        """Free space on a full disk: cut the log, also what followers may come back for, or else
-        let the state's file give back the space of deleted rows."""
+        """Free space on a full disk: compact the log, including the trailing entries, or else
+        vacuum the state file."""
         up_to = min([self._in_file, *self._needed(now)])
-        cut = up_to > self._node.raft.replica.log.base_index and self._node.compact(up_to, now)
-        if not cut and not self._node.machine.held and now >= self._shrink_at:
+        compacting = up_to > self._node.raft.replica.log.base_index and self._node.compact(up_to, now)
+        if not compacting and not self._node.machine.held and now >= self._shrink_at:
             self._shrink(now, self._fits())
 
     def _shrink(self, now: float, fits: bool) -> None:
-        """Let the state's file give back the space of deleted rows. Everything applied must be
-        committed, and nothing is applied meanwhile: otherwise the file would be locked. If the disk
-        has no room for the growth of the file (`fits`), the state is shortened in the WAL instead,
-        until there is room for the rest."""
+        """Vacuum the state file. All applied entries must be committed, and applying is paused, or
+        the file would be locked.
+
+        If the file's pending growth does not fit on the disk (`fits`), shrink the state within the
+        WAL instead, until the rest fits.
+        """
         name = self._node.state_file
         path = self._store.path(name)
         self._shrink_at = now + _PAUSE_SECONDS
@@ -270,8 +271,8 @@ class Compaction:
 
         def ended(is_more_due: bool) -> None:
             self._running = self._node.holding = False
-            # The WAL may be empty now, and an empty one must not be moved beside commits: see
-            # `_move`.
+            # The WAL may be empty now, and must then not be checkpointed concurrently: see
+            # `_run_pass`.
             self._seen = self._node.machine.applied
             if is_more_due:
                 self._shrink_at = 0.0
@@ -327,18 +328,18 @@ class Compaction:
         return new > self._raft.compact_after_entries or self._bytes > self._half_bytes
 
     def _spared_in_vain(self, now: float) -> bool:
-        """Return whether followers no longer need what the last cut has left for them. A full disk
-        may be waiting for this cut."""
+        """Return whether followers no longer need the entries that the last compaction kept for
+        them. A full disk may be waiting for that space."""
         return self._spared > 0 and all(index >= self._spared for index in self._needed(now))
 
     def _needed(self, now: float) -> list[Index]:
-        """Return the indexes behind which followers need the log, as far as it still has them."""
+        """Return the indexes after which followers need the log, except those already compacted."""
         replica = self._node.raft.replica
         needed = [*self._snapshots(), *streamed_behind(replica, now)]
         return [index for index in needed if index >= replica.log.base_index]
 
     def _moved(self, whole: bool) -> None:
-        """Handle the end of a checkpoint. After a `whole` one a long log is cut."""
+        """Handle the end of a checkpoint. After a complete one, compact the log if it is long."""
         self._passes = 0
         if not whole:
             return
@@ -360,7 +361,8 @@ class Compaction:
             self._node.compact(up_to, now)
 
     def _needed_behind(self, applied: Index, now: float) -> list[Index]:
-        """Return those indexes of `_needed` from which on the log is not too long."""
+        """Return the indexes from `_needed` that can be retained without the log growing too
+        long."""
         first, before = self._marks[0]
         entry_bytes = (self._all_bytes - before) / max(applied - first, 1)
         state_bytes = self._store.path(self._node.state_file).stat().st_size
@@ -368,13 +370,12 @@ class Compaction:
         return [index for index in self._needed(now) if index >= applied - int(maximum)]
 
     def _failed(self, name: str, error: Exception) -> None:
-        """Handle an error of a checkpoint. Without disk space or descriptors it is tried again
-        later. A damaged state is given up. Any other error ends the process: see
-        `state.failures`."""
+        """Handle a checkpoint error: retry later for lack of disk space or descriptors, and discard
+        a corrupt state. Any other error is fatal: see `state.failures`."""
         self._running = self._node.holding = False
         self._passes = 0
         if name != self._node.state_file or not self._node.has_state:
-            return  # a snapshot has replaced the file meanwhile, or it was set aside as damaged
+            return  # the file was replaced by a snapshot or quarantined meanwhile
         if isinstance(error, DamagedError):
             self._node.lose_state(str(error), self._clock())
         elif isinstance(error, DiskFullError):

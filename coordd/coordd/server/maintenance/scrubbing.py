@@ -1,15 +1,14 @@
-"""Read the state's file again from time to time, to find damaged bytes before they are needed.
+"""Periodically rereads the state file, to detect corruption before the data is needed.
 
-First SQLite checks structure and indexes, on the helper thread. Then the rows are compared with
-their digests, in short slices on the loop. A damaged state is taken out of use.
+First SQLite checks structure and indexes on the worker thread. Then the rows are verified against
+their digests, in short time slices on the loop. A corrupt state is taken out of service.
 
-While the file is read, changes can't be moved into it, and so the log can't be cut. So a scrub is
-given up if it takes too long, or if much is written meanwhile. After a long scrub there is a long
-pause.
+A reader blocks checkpoints, and thus log compaction. So a scrub is aborted if it takes too long, or
+if much is written meanwhile. The longer a scrub takes, the later the next one starts.
 
-If a copy of the state was found damaged, the next scrub may take as long as it needs. If it has to
-be given up, the state counts as damaged all the same: another server has an undamaged one, while
-this server would go on to give wrong answers.
+If a snapshot of the state was corrupt, the next scrub has no time limit. If it is aborted anyway,
+the state is treated as corrupt: another server has an intact copy, whereas this one might keep
+returning wrong results.
 """
 
 from coordd.errors import CoorddError
@@ -21,13 +20,13 @@ from coordd.storage.snapshot_store import SOURCE_WAL_LIMIT_BYTES, wal_bytes
 
 _SLICE_SECONDS = 0.0015
 _PAUSE_SECONDS = 0.01
-"""Pause between two slices, and between two looks at SQLite's check."""
+"""Delay between time slices, and between polls of SQLite's check."""
 _LONGEST_SECONDS = 60.0
-"""Longest duration of SQLite's check."""
+"""Timeout of SQLite's check, in seconds."""
 _LONGEST_FOR_ROWS = 900.0
-"""Longest duration of the comparison of rows. A million rows take some minutes."""
+"""Timeout of row verification, in seconds. A million rows take a few minutes."""
 _REST = 9
-"""Least pause after a scrub, in multiples of its duration."""
+"""Minimum delay after a scrub, in multiples of its duration."""
 
 
 class Scrubbing:
@@ -45,22 +44,22 @@ class Scrubbing:
         self._state_file = ""
         """Name of the file that is being checked, or ""."""
         self._start: tuple[float, int] | None = None
-        """When the check began, and the size of the WAL then, once the helper is free."""
+        """The time and the WAL size when the worker started the check."""
         self._doubted = ""
-        """Name of a state file of which a copy was damaged, until the file was checked completely."""
+        """Name of a state file whose snapshot was corrupt, until it has been fully scrubbed."""
         self.next_at = self._clock() + self._interval
         """When `turn` has to be called next."""
         self.done = 0
 
     def now(self) -> None:
-        """Check the state as soon as possible and completely, because a copy of it was damaged."""
+        """Schedule a full scrub immediately, because a snapshot of the state was corrupt."""
         self._doubted = self._node.state_file
         if not self._state_file:
             self.next_at = 0.0
 
     def turn(self, now: float) -> None:
-        """Continue the present check, or begin one that is due. To be called once a turn of the
-        loop. Raises: DamagedError if the state is damaged and no other server can help."""
+        """Continue the current scrub, or start one that is due. Call in every loop iteration.
+        Raises: DamagedError if the state is corrupt and no other server can replace it."""
         if now < self.next_at:
             return
         if not self._state_file:
@@ -88,8 +87,8 @@ class Scrubbing:
         began, wal = self._start
         if wal_bytes(self._path(self._state_file)) - wal > SOURCE_WAL_LIMIT_BYTES:
             return True
-        longest = _LONGEST_SECONDS if self._inspection is not None else _LONGEST_FOR_ROWS
-        return now - began > longest and self._doubted != self._state_file
+        timeout = _LONGEST_SECONDS if self._inspection is not None else _LONGEST_FOR_ROWS
+        return now - began > timeout and self._doubted != self._state_file
 
     def _begin(self, now: float) -> None:
         self.next_at = now + self._interval
@@ -121,25 +120,25 @@ class Scrubbing:
 
     def _go_on(self, scrub: Scrub) -> None:
         try:
-            found = scrub.step(begin_slice(self._clock, _SLICE_SECONDS))
+            problem = scrub.step(begin_slice(self._clock, _SLICE_SECONDS))
         except CoorddError as error:
             self._failed(error)
             return
-        if found == "":
+        if problem == "":
             self.done += 1
             self._doubted = ""
-        if found is not None:
-            self._finish(found)
+        if problem is not None:
+            self._finish(problem)
 
     def _finish(self, fault: str) -> None:
-        now, judged = self._clock(), self._state_file == self._node.state_file
+        now, still_current = self._clock(), self._state_file == self._node.state_file
         taken = now - self._start[0] if self._start is not None else 0.0
         if self._scrub is not None:
             self._scrub.close()
         self._inspection = self._scrub = self._start = None
         self._state_file = ""
         self.next_at = now + max(self._interval, _REST * taken)
-        if fault and judged:
+        if fault and still_current:
             self._node.lose_state(fault, now)
 
     def _failed(self, error: Exception) -> None:

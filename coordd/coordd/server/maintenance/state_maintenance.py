@@ -1,8 +1,8 @@
-"""Keep the state durable and undamaged: checkpoints, scrubbing, and the comparison with others.
+"""Keeps the state durable and intact: checkpoints, scrubbing, and divergence detection.
 
-At each index that is a multiple of `compare_every_entries`, every server sends the digest of its
-state to the others. If a majority has another digest, or if its own file is damaged, a server stops
-using its state and gets another one.
+At every multiple of `compare_every_entries`, each server sends its state digest to the others. If a
+majority has a different digest, or if its own file is corrupt, a server discards its state and
+resyncs.
 """
 
 from collections.abc import Callable
@@ -29,12 +29,12 @@ class Verdict(StrEnum):
 
 
 class Comparison:
-    """The digests of the servers' states at the same indexes, as one server knows them.
+    """Compares the servers' state digests at equal indexes.
 
-    Equal logs give equal states (rule 91), so one of two that differ is wrong. What a majority of
-    the voters has is taken as right. If no majority agrees, an alarm is raised once for each index,
-    and all keep their states. `has_quorum(holds)` returns whether the servers for which `holds` is
-    true are a quorum.
+    Equal logs give equal states (rule 91), so a mismatch means that one state is wrong. The digest
+    of a quorum is taken as correct. If no quorum agrees, an alarm is raised once per index, and all
+    servers keep their states. `has_quorum(holds)` returns whether the servers that satisfy `holds`
+    are a quorum.
     """
 
     def __init__(self, me: ServerId, has_quorum: Callable[[Callable[[ServerId], bool]], bool]) -> None:
@@ -44,7 +44,7 @@ class Comparison:
         self._told: set[Index] = set()
 
     def note(self, server: ServerId, index: Index, digest: bytes) -> Verdict | None:
-        """Note the digest of a server. Returns the verdict if there is one, once for each index."""
+        """Record a server's digest. Return the verdict if there is one, at most once per index."""
         digests = self._digests.setdefault(server, {})
         digests[index] = digest
         verdict = self._judge(index)
@@ -80,7 +80,7 @@ class Comparison:
         return None
 
     def _decide(self, known: dict[ServerId, bytes], own: bytes) -> Verdict | None:
-        """Return the verdict, or None if it depends on servers that were not heard yet."""
+        """Return the verdict, or None if it depends on digests that have not arrived yet."""
         open_still = False
         for digest in sorted(set(known.values())):
             if self._has_quorum(_holding(digest, known)):
@@ -101,7 +101,7 @@ class StateMaintenance:
     """The maintenance of one server's state. It is created before the node starts."""
 
     def __init__(self, node: Node, deps: Deps, snapshots: Callable[[], list[Index]]) -> None:
-        """Create the maintenance. `Compaction` explains `snapshots`."""
+        """See `Compaction` for `snapshots`."""
         self._me = deps.me
         self._node = node
         self._deps = deps
@@ -113,7 +113,7 @@ class StateMaintenance:
         self.scrubbing = Scrubbing(node, deps)
 
     def entries_at_once(self, maximum: int) -> int:
-        """Return how many entries to apply, up to where digests are compared."""
+        """Return how many entries to apply in one batch, stopping at the next digest comparison."""
         return min(maximum, self._every - self._node.machine.applied % self._every)
 
     def applied(self, batch: AppliedBatch, now: float) -> None:
@@ -123,8 +123,8 @@ class StateMaintenance:
             self._compare(index, now)
 
     def turn(self, now: float) -> None:
-        """Continue scrubbing. To be called once a turn of the loop. Raises: DamagedError if the
-        state is damaged and no other server can help."""
+        """Continue scrubbing. Call in every loop iteration. Raises: DamagedError if the state is
+        corrupt and no other server can replace it."""
         self.scrubbing.turn(now)
         self._deps.server_metrics.scrubs = self.scrubbing.done
 

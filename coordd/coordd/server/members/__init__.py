@@ -1,9 +1,7 @@
-"""Connect the servers of a cluster: found it, find its members, and let the right ones in.
+"""Cluster membership outside the Raft core: handshakes, identity checks, discovery and feature
+levels.
 
-- Founding: `bootstrap/protocol.py` has the rules, `bootstrap/participant.py` applies them, and `bootstrap/driver.py` and
-  `bootstrap/join.py` carry the messages.
-- Who belongs to the cluster: `roster.py`. Servers that were away ask others
-  (`server_discovery.py`).
-- Connections: `links.py`, with the addresses to try from `peers/addresses.py`.
-- Messages: `peer_handler.py` passes each to the part that it is for.
+- `server/bootstrap` creates a cluster, and `server/peers` holds the connections and the roster.
+- `server_discovery.py` lets a server that was away learn the current members.
+- `peer_handler.py` dispatches each peer message.
 """

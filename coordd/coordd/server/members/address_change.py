@@ -1,11 +1,11 @@
-"""Change the addresses of a server in the replicated configuration, after they have changed.
+"""Updates the replicated configuration after a server's addresses have changed.
 
-Once the leader has been connected to a member at another address for a second, under its known key
-(`peers/addresses.py`), it proposes that, as an operator's `move-peer` does. If the member gives its own
-address as a host name, the name is stored, so that the next move needs no change.
+Once the leader has been connected to a member at a new address for a second, under its known key
+(`peers/addresses.py`), it proposes that address, like an operator's `move-peer`. If the member
+advertises a host name, the name is stored, so that the next move needs no change.
 
-Each server tells where clients reach it. If it listens at all addresses of its host, only the port
-counts, and the host is that of its Raft address.
+Each server advertises its client address. If it listens on all interfaces, only the port is used,
+with the host of its Raft address.
 """
 
 from collections.abc import Callable, Iterable
@@ -25,17 +25,20 @@ def due(
 ) -> MoveServer | None:
     """Return the first change that is due.
 
-    - `place_of` returns the numeric Raft address at which a member is reached, or "".
-    - `said_by` returns the Raft address and the client address that a member gives itself, or "".
-    - `with_names` tells whether all servers can resolve host names.
+    - `address_of` returns the numeric Raft address at which a member is reached, or "".
+    - `advertised_by` returns the Raft and client addresses that a member advertises, or "".
+    - `with_names` is whether all servers can resolve host names.
     """
     members = tuple(members)
     for member in members:
-        said_raft, said_client = said_by(member)
-        raft = _raft_address(member.raft_address, place_of(member), said_raft, resolver, with_names)
-        client = _client_address(member, raft, said_client if with_names or is_numeric(said_client) else "")
+        advertised_raft, advertised_client = said_by(member)
+        raft = _raft_address(member.raft_address, place_of(member), advertised_raft, resolver, with_names)
+        client = _client_address(member, raft, advertised_client if with_names or is_numeric(advertised_client) else "")
         taken = {
-            address for one in members if one.id != member.id for address in (one.raft_address, one.client_address)
+            address
+            for other in members
+            if other.id != member.id
+            for address in (other.raft_address, other.client_address)
         }
         changed = (raft, client) != (member.raft_address, member.client_address)
         if changed and raft != client and not taken & {raft, client}:
@@ -55,5 +58,5 @@ def _client_address(member: Member, raft: str, said: str) -> str:
         return said
     host, _, port = member.client_address.rpartition(":")
     if host != member.raft_address.rpartition(":")[0]:
-        return member.client_address  # an operator has given it a way of its own
+        return member.client_address  # an operator has set a separate client host
     return f"{raft.rpartition(':')[0]}:{said.rpartition(':')[2] or port}"

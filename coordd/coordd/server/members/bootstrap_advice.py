@@ -1,4 +1,4 @@
-"""Tell the operator what to do for a server without a configuration."""
+"""Operator advice for a server that has no configuration."""
 
 from collections.abc import Iterable
 
@@ -8,14 +8,16 @@ from coordd.types import Member, ServerId
 
 
 def add_peer(member: Member, *, replaces: bool) -> str:
-    """Return the command that adds this server, with `replaces` in the place of its namesake."""
+    """Return the command that adds this server. With `replaces`, it replaces the member of the same
+    name."""
     name, where = member.name, f"--raft {member.raft_address} --client {member.client_address}"
-    place = f" --replaces {name}" if replaces else ""
-    return f"coordctl operator raft add-peer {name}{place} {where} --public-key '{member.public_key}'"
+    option = f" --replaces {name}" if replaces else ""
+    return f"coordctl operator raft add-peer {name}{option} {where} --public-key '{member.public_key}'"
 
 
 def has_other_data(name: str) -> str:
-    """Say that a server can't be taken in as it is. It may have the only copy of its data."""
+    """Explain why a server with another cluster's data can't be added. It may hold the only copy of
+    that data."""
     return (
         f"server {name} has the data of another cluster, or of this one before it was founded anew: move its data folder"
         " away, and start it with an empty one"
@@ -30,13 +32,13 @@ def next_step(
     members: Iterable[Member],
     answer: str | None = "",
 ) -> str:
-    """Return what an operator has to do for a server without a configuration, such as one with an
-    empty folder.
+    """Return what an operator must do for a server without a configuration, such as one with an
+    empty data directory.
 
-    - `cluster_id` is the cluster in which its folder was used, or "".
-    - `members` are the cluster's members, as other servers have told them.
-    - `answer` is why the leader does not admit this server. It is "" if the leader has not said
-      why, and None while it may still do so.
+    - `cluster_id` is the cluster in which its data directory was used, or "".
+    - `members` are the cluster's members, as reported by other servers.
+    - `answer` is why the leader does not admit this server: "" if it gave no reason, None while its
+      response is pending.
     """
     name, by_id = settings.name, {member.id: member for member in members}
     raft_address, client_address = reached_at(settings.raft_advertised), reached_at(settings.client_advertised)
@@ -55,8 +57,8 @@ def next_step(
         add = f"`{add_peer(own, replaces=False)}`"
         if by_id:
             return f"this server is no member of the cluster of {', '.join(_names(by_id.values()))}: {add} adds it"
-        found = "" if settings.join else "`coordctl operator raft bootstrap` founds one, "
-        return f"this server belongs to no cluster yet: {found}{add} adds it to another"
+        bootstrap = "" if settings.join else "`coordctl operator raft bootstrap` founds one, "
+        return f"this server belongs to no cluster yet: {bootstrap}{add} adds it to another"
     replace = f"`{add_peer(own, replaces=True)}`"
     if (earlier.raft_address, earlier.public_key) == (raft_address, public_key):
         return f"the cluster expects the data that {name} had before: if they are lost, {replace}"

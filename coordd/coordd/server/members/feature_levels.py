@@ -1,13 +1,14 @@
-"""Decide when the cluster's feature level may rise, and refuse what needs a higher one (rule 95).
+"""Raises the cluster's feature level when possible, and rejects commands that need a higher one
+(rule 95).
 
-A new version may know commands that older servers can't apply. So such a command is allowed only
-once all servers support its level. Say s1 and s2 support level 6 and s3 supports 5: the cluster
-stays at 5, until s3 was upgraded and the leader proposes level 6.
+A new version may have commands that older servers can't apply, so a command is allowed only once
+all servers support its level. If s1 and s2 support level 6 and s3 supports 5, the cluster stays at
+5 until s3 is upgraded and the leader proposes level 6.
 
-Servers tell the level that they support in their hellos. The leader counts only the hello of a
-server's present run, since an earlier one may have had another version, and asks those that have
-not told it yet. Once it has proposed a level, it adds no server that supports less. So no member of
-the newest configuration is ever below the active level.
+Servers advertise their supported level in hellos. The leader uses only the hello of a server's
+current boot, since an earlier boot may have run another version, and requests missing hellos. Once
+it has proposed a level, it adds no server that supports less. So no member of the latest
+configuration is ever below the active level.
 """
 
 from collections.abc import Sequence
@@ -23,7 +24,7 @@ from coordd.settings.formats import ADDRESS
 from coordd.types import Member, Term, server_name
 
 _TELLS_PLACE = 10
-"""The lowest level of servers that say where they reach others."""
+"""The lowest level at which a hello reports the address where its receiver is reached."""
 
 
 def next_level(active: int, supported: Sequence[int | None]) -> int | None:
@@ -37,16 +38,17 @@ def next_level(active: int, supported: Sequence[int | None]) -> int | None:
 
 
 class Levels:
-    """The feature levels of all servers, as this server has heard them. They matter while it leads."""
+    """The feature levels that servers have advertised to this one. Used only while it is leader."""
 
     def __init__(self, node: Node, me: Hello | None = None) -> None:
-        """Create the levels. `me` is the hello that this server sends itself."""
+        """`me` is this server's own hello."""
         self._node = node
         self._me = me
         self._hellos: dict[str, Hello] = {}
         """The last hello under each key. Only servers with accepted keys can send one."""
         self._reached_at: dict[str, tuple[Term, str]] = {}
-        """Where the server with each key reaches this one, and the term in which it has said so."""
+        """By peer key: the term of the report, and the address at which that peer reaches this
+        server."""
         self._proposed: tuple[Term, int] = (0, 0)
 
     def heard(self, key: str, hello: Hello) -> None:
@@ -60,21 +62,22 @@ class Levels:
     # --- rising -------------------------------------------------------------------------------------------------------
 
     def supported_by(self, member: Member) -> int | None:
-        """Return the level that a member supports, or None if its present run has not told it."""
+        """Return the level that a member supports, or None if unknown for its current boot."""
         if member.id == self._node.raft.replica.me:
             return levels.SUPPORTED
         hello = self.said_by(member)
         return hello.level if hello else None
 
     def said_by(self, member: Member) -> Hello | None:
-        """Return the hello of a member's present run, or None if this leader has not heard it."""
+        """Return the hello of a member's current boot, or None if this leader has not received
+        it."""
         if member.id == self._node.raft.replica.me:
             return self._me
         key = self.key_in_use(member)
         return self._hellos[key] if key else None
 
     def key_in_use(self, member: Member) -> str | None:
-        """Return the key under which another member's present run said hello, or None."""
+        """Return the key of another member's hello in its current boot, or None."""
         replica = self._node.raft.replica
         progress = replica.leading.peers.get(member.id) if replica.leading else None
         for key in keys_of(member):
@@ -84,14 +87,14 @@ class Levels:
         return None
 
     def places_told(self) -> dict[str, str]:
-        """Return where the others reach this server, by their keys. What they said in an earlier term
-        does not count: this host may have had another address."""
+        """Return the addresses at which peers reach this server, by peer key. Reports from earlier
+        terms are ignored, since this host's address may have changed."""
         term = self._node.raft.replica.term
-        return {key: place for key, (when, place) in self._reached_at.items() if when == term}
+        return {key: address for key, (when, address) in self._reached_at.items() if when == term}
 
     def to_ask(self) -> list[str]:
-        """Return the keys of members that have yet to tell this leader which level they support, or
-        where they reach it."""
+        """Return the keys of members that have not yet reported their level, or the address at
+        which they reach this leader."""
         if not self._node.leading:
             return []
         return [key for member in self._node.members if self._has_to_tell(member) for key in keys_of(member)]
@@ -115,10 +118,10 @@ class Levels:
         return RaiseFeatureLevel(term, level)
 
     def refused(self) -> None:
-        """Note that the core has refused the proposal, so that it is made again."""
+        """Record that the core rejected the proposal, so that it is retried."""
         self._proposed = (0, 0)
 
-    # --- what must wait -----------------------------------------------------------------------------------------------
+    # --- --- checks -------------------------------------------------------------------------------------------------------
 
     def require(self, command: Command) -> None:
         """Check that all servers can apply this command. Raises: ConflictError with the names of
@@ -132,9 +135,11 @@ class Levels:
         active = self._node.machine.feature_level
         if needed <= active:
             return
-        said = [(server_name(member.id), self.supported_by(member)) for member in self._node.members]
-        behind = [f"{name} supports level {level} only" for name, level in said if level is not None and level < needed]
-        behind += [f"{name} is not reached" for name, level in said if level is None]
+        supported = [(server_name(member.id), self.supported_by(member)) for member in self._node.members]
+        behind = [
+            f"{name} supports level {level} only" for name, level in supported if level is not None and level < needed
+        ]
+        behind += [f"{name} is not reached" for name, level in supported if level is None]
         what = f"{what} needs feature level {needed}, the cluster is at {active}"
         if not behind:
             raise BusyError(f"{what} and is about to be raised: try again")

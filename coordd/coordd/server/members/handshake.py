@@ -1,14 +1,14 @@
-"""Exchange hellos with other servers. A hello tells a server's identity, cluster, feature level and
-address, and the address at which it reaches the other one.
+"""Exchanges hellos with peers. A hello carries the sender's identity, cluster, feature level and
+address, and the address at which it reaches the receiver.
 
-Without a configuration, or while it hears no leader, a server greets every server that it knows of.
-A leader greets
+A server without a configuration or a leader sends hellos to every server it knows. A leader sends
+them to:
 
 - servers that are about to be added,
-- members whose present run has not told it yet which feature level they support, or where they
-  reach this server,
-- members that do not answer. They may hear this leader, but answer to an address that it had
-  before. The hello tells them the new one (rule 78).
+- members that have not yet reported, in their current boot, their feature level or the address at
+  which they reach this server,
+- unresponsive members. They may be responding to this leader's old address, and the hello gives
+  them the new one (rule 78).
 """
 
 import msgspec
@@ -28,7 +28,7 @@ _EVERY_SECONDS = 0.25
 
 
 def introduction(settings: ServerSettings, me: ServerId, boot: int) -> Hello:
-    """Return the hello of this server, which stays the same apart from cluster and log."""
+    """Return this server's hello. Only its cluster and log fields change later."""
     return Hello(
         name=settings.name,
         sender=me,
@@ -44,7 +44,7 @@ def introduction(settings: ServerSettings, me: ServerId, boot: int) -> Hello:
 
 
 def silent(replica: Replica, now: float) -> list[ServerId]:
-    """Return the servers that this leader has not heard for an election timeout."""
+    """Return the servers that have not responded to this leader for an election timeout."""
     peers = replica.leading.peers if replica.leading else {}
     return [peer for peer, progress in peers.items() if now - progress.contact > replica.election_timeout]
 
@@ -98,10 +98,10 @@ class Handshake:
         self._levels.heard(key, hello)
         if not hello.answer:
             self._links.send_to_key(key, self._hello(key, answer=True))
-        strange = hello.cluster_name != self._me.cluster_name or (
+        foreign = hello.cluster_name != self._me.cluster_name or (
             hello.cluster_id and self._links.cluster_id and hello.cluster_id != self._links.cluster_id
         )
-        if strange and key not in self._told_strange:
+        if foreign and key not in self._told_strange:
             self._told_strange.add(key)
             self._log.warning(
                 "server of another cluster",

@@ -1,11 +1,11 @@
-"""Check that configuration file, key file and data folder belong to the same server of the same
+"""Checks that the configuration file, key file and data directory belong to the same server and
 cluster.
 
-All other servers would refuse one with an unexpected key, and its own log would say nothing. So
-such a server does not start. Each mismatch is a ConfigError that names the two things that differ.
+Peers would reject a server with an unexpected key, and its own log would not show why. So such a
+server refuses to start. Each mismatch is a ConfigError that names both values.
 
-A server may have been given another key while it was down. So it starts with a key that the folder
-does not know, and ends if the cluster's leader says that it is wrong (`server_discovery.py`).
+A server's key may have been rotated while it was down. So it may start with a key that its data
+directory does not know, and exits if the leader reports that key as wrong (`server_discovery.py`).
 """
 
 from collections.abc import Iterable, Sequence
@@ -22,9 +22,11 @@ from coordd.types import Configuration, Member, ServerId
 
 
 def require_own_name(settings: ServerSettings) -> None:
-    """Check a name that comes from the host against the data folder and the list of servers.
-    Raises: InUseError. systemd then starts the server again: a host may get its right name some
-    seconds after a boot."""
+    """Check a name derived from the host name against the data directory and the server list.
+
+    Raises: InUseError, so that systemd restarts the server: a host may get its final name a few
+    seconds after booting.
+    """
     if not settings.has_hosts_name:
         return
     name, known = settings.name, server_in(settings.data_dir)
@@ -51,9 +53,8 @@ def own_key_pair(settings: ServerSettings) -> KeyPair:
 
 
 def require_listed_key(settings: ServerSettings, public_key: str) -> None:
-    """Raise ConfigError if the key file holds another pair than `[[servers]]` lists for this
-    server. To be called only before there is a cluster: later the list may contain an earlier
-    key."""
+    """Raise ConfigError if the key file does not match this server's entry in `[[servers]]`. Call
+    this only before bootstrap, since the list may later hold an outdated key."""
     for number, entry in enumerate(settings.servers):
         if entry.name == settings.name and entry.public_key != public_key:
             raise ConfigError(
@@ -63,9 +64,9 @@ def require_listed_key(settings: ServerSettings, public_key: str) -> None:
 
 
 def was_removed(me: ServerId, configurations: Sequence[Configuration]) -> bool:
-    """Return whether the newest of these configurations lacks this server although an earlier one
-    had it. The oldest comes first. This is not remembered, since a server that lags may receive all
-    of them in one message."""
+    """Return whether an earlier configuration includes this server but the last one does not. They
+    are ordered oldest first. The result is derived rather than tracked, since a lagging server may
+    receive all of them in one message."""
     if not configurations or configurations[-1].member(me) is not None:
         return False
     return any(configuration.member(me) is not None for configuration in configurations)
@@ -74,9 +75,8 @@ def was_removed(me: ServerId, configurations: Sequence[Configuration]) -> bool:
 def require_membership(
     settings: ServerSettings, me: ServerId, public_key: str, configuration: Configuration | None
 ) -> None:
-    """Raise ConfigError if the data folder belongs to another cluster or knows this server by
-    another key. The key is not checked if there are other members, who may have been told a new
-    one."""
+    """Raise ConfigError if the data directory belongs to another cluster or has another key for
+    this server. The key is not checked if there are other members, which may know of a rotation."""
     if configuration is None:
         return
     if configuration.cluster_name != settings.cluster_name:
@@ -103,10 +103,10 @@ def require_key(
         return
     for member in members:
         if member.id == me and public_key not in keys_of(member):
-            told = (
+            default_advice = (
                 f"tell the cluster first: coordctl operator raft change-key {settings.name} --public-key '{public_key}'"
             )
             raise ConfigError(
                 f"key file {settings.key_file} holds the public key {public_key}, but the cluster knows {settings.name}"
-                f" by {member.public_key}: use that key file, or {advice or told}"
+                f" by {member.public_key}: use that key file, or {advice or default_advice}"
             )

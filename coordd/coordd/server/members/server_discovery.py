@@ -1,14 +1,13 @@
-"""Ask other servers who the members of the cluster are. A server does this if it is to join, or
-hears no leader.
+"""Queries other servers for the cluster's members, when this server is joining or has no leader.
 
-Servers accept only members, and only a leader tells who they are. Say s3 was away while s4 was
-added and became leader: s3 would refuse it for ever. So s3 asks the servers that it knows, at their
-client ports, as any client may. Members named by a server with a known key are then accepted too,
-until this server's log is known to have all committed entries.
+Servers accept only members, and learn of members only from a leader. If s3 was down while s4 was
+added and became leader, s3 would reject s4 forever. So s3 queries the client ports of the servers
+it knows, as any client may. It accepts members reported by a server with a known key, until its own
+log is known to have all committed entries.
 
-A server that is asked may itself be out of date, or removed. So all known servers are asked at
-once, and in the next round also those that were named. A configuration that is not newer than this
-server's committed one is ignored.
+A queried server may itself be stale or removed. So all known servers are queried in parallel, and
+the next round adds the servers they reported. A configuration no newer than this server's committed
+one is ignored.
 """
 
 import random
@@ -33,24 +32,25 @@ from coordd.types import Index, Member
 _TIMEOUTS = 3
 """How many election timeouts without a leader must pass before others are asked."""
 _PAUSE_SECONDS = 2.0
-"""Least pause between two rounds of questions; the longest is twice that."""
+"""Minimum delay between query rounds; jitter adds up to the same again."""
 _ROUNDS_AMONG_MEMBERS = 2
 _SILENT_ROUNDS = 2
 _REPLY_MESSAGES = 16
 _MAX_QUESTIONS = 2 * MAX_VOUCHED
-"""Greatest number of questions in one round."""
+"""Maximum queries per round."""
 
 
 def misses_leader(replica: Replica, now: float) -> bool:
-    """Return whether this server has heard no leader for too long, or none since the start: then it
-    learns of new members before the servers that can tell it are gone."""
+    """Return whether this server has not heard from a leader for too long, or not since it started.
+    Querying right after a start finds new members before the servers that can report them are
+    gone."""
     return replica.leading is None and now - replica.leader_contact > _TIMEOUTS * replica.election_timeout
 
 
 def news(told: Servers, cluster_id: str, committed: Index) -> list[Member]:
-    """Return the members that this answer names, or none if it is about another cluster or no newer
-    than the configuration that is committed here (`committed`). An uncommitted one proves nothing:
-    it may come from a deposed leader."""
+    """Return the members in this reply, or none if it is from another cluster or no newer than the
+    locally committed configuration (`committed`). An uncommitted configuration is not compared,
+    since it may come from a deposed leader."""
     if not told.cluster_id or cluster_id not in ("", told.cluster_id) or told.index <= committed:
         return []
     return _members_in(told)
@@ -66,7 +66,7 @@ def _members_in(told: Servers) -> list[Member]:
 def _is_leader(key: str, told: Servers) -> bool:
     """Return whether the server with this key, which has sent the list, leads. Other servers may
     not know the newest keys yet."""
-    return any(one.leader and key in (one.public_key, one.next_key) for one in told.servers)
+    return any(server.leader and key in (server.public_key, server.next_key) for server in told.servers)
 
 
 @dataclass(slots=True)
@@ -79,7 +79,7 @@ class _Question:
 
 
 class ServerDiscovery:
-    """Asks for the cluster's members on behalf of one server."""
+    """Queries other servers for the cluster's members."""
 
     def __init__(self, node: Node, deps: Deps, context: Context) -> None:
         self._node = node
@@ -94,18 +94,18 @@ class ServerDiscovery:
         self._questions: list[_Question] = []
         self._ask_at = 0.0
         self._rounds = 0
-        """Rounds of questions since a leader was heard."""
+        """Query rounds since a leader was last heard from."""
         self._silent = 0
-        """Rounds of questions since a server answered."""
+        """Query rounds since the last reply."""
         self._told_at = float("-inf")
         if self._join is not None:
             deps.resolver.addresses(self._join.address)  # begins to look the name up, for the first round
 
     def turn(self, now: float) -> None:
-        """Ask other servers if it is time, and handle their answers. Raises: ConfigError if the
-        cluster has another name, or knows this server by another key."""
-        for question in self._questions:
-            self._go_on(question, now)
+        """Send due queries and handle the replies. Raises: ConfigError if the cluster has another
+        name, or has another key for this server."""
+        for query in self._questions:
+            self._go_on(query, now)
         if self._roster.vouched and self._is_current(now):
             self._roster.vouch_no_more()
             self._links.follow_roster()
@@ -135,8 +135,8 @@ class ServerDiscovery:
                 yield address, numeric, key
 
     def _whom(self) -> set[tuple[str, str]]:
-        """Return the client addresses and keys of the servers to ask, in later rounds also of those
-        in the configuration file, which the cluster may have removed."""
+        """Return the client addresses and keys of the servers to query. Later rounds add those in
+        the configuration file, which the cluster may have removed."""
         if self._roster.configured and self._rounds < _ROUNDS_AMONG_MEMBERS:
             return self._roster.to_ask(listed=False)
         named = {(self._join.address, self._join.public_key)} if self._join is not None else set()
@@ -164,9 +164,9 @@ class ServerDiscovery:
                 self._log.warning("unreadable list of servers", reason=str(error))
 
     def _take(self, key: str, frame: bytes, now: float) -> None:
-        told = decode_reply(frame).body
-        if isinstance(told, Servers):
-            self.told(told, now, key)
+        reply = decode_reply(frame).body
+        if isinstance(reply, Servers):
+            self.told(reply, now, key)
 
     def told(self, told: Servers, now: float, key: str = "") -> None:
         """Handle a list of the cluster's servers from a trusted sender. Raises: ConfigError."""
@@ -195,16 +195,16 @@ class ServerDiscovery:
             )
 
     def _is_current(self, now: float) -> bool:
-        """Return whether this server's log has everything that was committed when others last named
-        members. Only a leader with a quorum proves this."""
+        """Return whether the log has every entry that was committed when members were last
+        reported. Only a leader with a quorum can prove this."""
         replica = self._node.raft.replica
         commit, at = self._node.raft.vouched(now)
         return at > self._told_at and replica.log.commit >= commit
 
     def close(self) -> None:
-        """End all open questions."""
-        for question in self._questions:
-            question.connection.close()
-            if not question.sent:
-                self._resolver.failed(question.address, question.numeric)
+        """Close all open queries."""
+        for query in self._questions:
+            query.connection.close()
+            if not query.sent:
+                self._resolver.failed(query.address, query.numeric)
         self._questions = []

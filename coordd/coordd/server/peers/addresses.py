@@ -1,15 +1,15 @@
-"""Find the address at which each server can be reached.
+"""Finds the address at which each peer is reachable.
 
-A server is identified by its key, so any address may be tried. These numeric addresses are the
-server's *places*:
+A server is authenticated by its key, so it is safe to try any address. The candidates are, in
+order:
 
-1. those behind its known address,
-2. while it is not reached, those behind its addresses in this server's configuration file,
-3. the host from which it was last heard, which finds a server that has moved.
+1. the IP addresses that its known address resolves to,
+2. while it is unreachable, those of its addresses in this server's configuration file,
+3. the host that it last sent from, which finds a server that has moved.
 
-Each place is tried for one second, or for up to three if the server has been away for longer. An
-open connection is kept, even if a host name gets another address later. If a server is not reached
-for ten seconds, the operator is told once, with advice.
+Each candidate is tried for one second, or up to three if the peer has been unreachable for longer.
+An open connection is kept even if DNS changes. A peer that is unreachable for ten seconds is logged
+once, with advice.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -21,16 +21,16 @@ from coordd.resolver.hosts import Resolver
 from coordd.settings.formats import with_port
 
 _PATIENCE_SECONDS, _MAX_PATIENCE = 1.0, 3.0
-"""Shortest and longest time for which one place is tried. A handshake may take over a second."""
+"""Seconds for which one candidate is tried. A handshake may take over a second."""
 _PATIENCE_SHARE = 0.5
-"""Time for one place, as a share of the time for which there has been no connection."""
+"""The timeout per candidate, as a fraction of the time without a connection."""
 _SETTLED_SECONDS = 1.0
 _TELL_SECONDS = 10.0
-"""How long a server may be away before the operator is told. Restarts take some seconds."""
+"""How long a peer may be unreachable before a warning. Restarts take a few seconds."""
 
 
 class Trouble(NamedTuple):
-    """A server that is not reached: why, and what to do about it."""
+    """An unreachable peer, with the reason and advice."""
 
     key: str
     address: str
@@ -40,30 +40,30 @@ class Trouble(NamedTuple):
 
 @dataclass(slots=True)
 class _Way:
-    """The search for one server."""
+    """The connection attempts to one peer."""
 
     address: str
     """The known address, perhaps with a host name."""
     place: str = ""
     """The numeric address in use, or "" if there is none."""
     tried_since: float | None = None
-    """Since when this place has been tried without a connection."""
+    """Since when the current candidate has been tried without success."""
     up_since: float | None = None
     lost_since: float | None = None
-    """Since when there has been no connection to any place."""
+    """Since when the peer has been unreachable at all candidates."""
     refused_at: str = ""
-    """The last place where the other side closed a connection before it was established."""
+    """The last candidate that closed the connection during the handshake."""
     told: bool = False
 
     @property
     def patience(self) -> float:
-        """Return for how many seconds to try the present place."""
+        """Return how many seconds to try the current candidate."""
         away = (self.tried_since or 0.0) - (self.lost_since or 0.0)
         return min(max(_PATIENCE_SECONDS, _PATIENCE_SHARE * away), _MAX_PATIENCE)
 
 
 class Ways:
-    """The places of all servers that one server connects to."""
+    """The candidate addresses of all of this server's peers."""
 
     def __init__(self, resolver: Resolver) -> None:
         self._resolver = resolver
@@ -73,7 +73,7 @@ class Ways:
         self._seen_at: dict[str, str] = {}
         """Host from which each key was last heard."""
         self._resolved = 0
-        """The resolver's `changes` when the places were last computed."""
+        """The resolver's `changes` when the candidates were last computed."""
 
     def find(
         self,
@@ -81,19 +81,19 @@ class Ways:
         connected: Collection[str],
         listed: Mapping[str, Sequence[str]] = MappingProxyType({}),
     ) -> dict[str, str]:
-        """Return the place to connect to for each key, or "". `contacts` has the known address of
-        each key, and `listed` further ones from this server's configuration file."""
+        """Return the numeric address to connect to for each key, or "". `contacts` has each key's
+        known address, and `listed` further addresses from the configuration file."""
         self._resolved, self._listed = self._resolver.changes, listed
         earlier, self._ways = self._ways, {}
         for key, address in contacts.items():
-            way = earlier.get(key)
-            if way is None or way.address != address:
-                way = _Way(address)
-            self._ways[key] = way
-            if not way.place or key not in connected:
-                places = self._places(key, way)
-                if way.place not in places:
-                    way.place, way.tried_since = next(iter(places), ""), None
+            peer = earlier.get(key)
+            if peer is None or peer.address != address:
+                peer = _Way(address)
+            self._ways[key] = peer
+            if not peer.place or key not in connected:
+                candidates = self._places(key, peer)
+                if peer.place not in candidates:
+                    peer.place, peer.tried_since = next(iter(candidates), ""), None
         self._seen_at = {key: host for key, host in self._seen_at.items() if key in contacts}
         return {key: way.place for key, way in self._ways.items()}
 
@@ -103,53 +103,55 @@ class Ways:
             self._seen_at[key] = host
 
     def turn(self, connected: Collection[str], refused: Collection[str], now: float) -> bool:
-        """Move on to the next place of each server that is not reached. Returns whether `find` must
-        be called again. For the `refused` keys the other side has just closed a connection."""
+        """Advance each unreachable peer to its next candidate. Return whether `find` must be called
+        again. `refused` has the keys of peers that just closed a connection."""
         moved = False
-        for key, way in self._ways.items():
+        for key, peer in self._ways.items():
             if key in connected:
-                way.up_since = now if way.up_since is None else way.up_since
-                way.tried_since = way.lost_since = None
-                way.refused_at, way.told = "", False
+                peer.up_since = now if peer.up_since is None else peer.up_since
+                peer.tried_since = peer.lost_since = None
+                peer.refused_at, peer.told = "", False
                 continue
-            way.up_since = None
+            peer.up_since = None
             if key in refused:
-                way.refused_at = way.place
-            if way.tried_since is None:
-                way.tried_since = now
-                way.lost_since = now if way.lost_since is None else way.lost_since
-            elif now - way.tried_since >= way.patience:
-                self._resolver.failed(way.address, way.place)
-                places = self._places(key, way)
-                if len(places) > 1:
-                    next_one = places.index(way.place) + 1 if way.place in places else 0
-                    way.place, way.tried_since, moved = places[next_one % len(places)], None, True
+                peer.refused_at = peer.place
+            if peer.tried_since is None:
+                peer.tried_since = now
+                peer.lost_since = now if peer.lost_since is None else peer.lost_since
+            elif now - peer.tried_since >= peer.patience:
+                self._resolver.failed(peer.address, peer.place)
+                candidates = self._places(key, peer)
+                if len(candidates) > 1:
+                    position = candidates.index(peer.place) + 1 if peer.place in candidates else 0
+                    peer.place, peer.tried_since, moved = candidates[position % len(candidates)], None, True
         return moved or self._resolver.changes != self._resolved
 
     def troubles(self, now: float) -> list[Trouble]:
-        """Return the servers that the operator must be told of now. Each is returned once."""
-        found = []
-        for key, way in self._ways.items():
-            if way.lost_since is not None and now - way.lost_since >= _TELL_SECONDS and not way.told:
-                way.told = True
-                found.append(Trouble(key, way.address, *self._explain(way)))
-        return found
+        """Return the peers to report as unreachable now. Each is returned once per outage."""
+        unreachable = []
+        for key, peer in self._ways.items():
+            if peer.lost_since is not None and now - peer.lost_since >= _TELL_SECONDS and not peer.told:
+                peer.told = True
+                unreachable.append(Trouble(key, peer.address, *self._explain(peer)))
+        return unreachable
 
     def place_of(self, key: str, now: float) -> str:
         """Return the numeric address at which this key has been reached for a second, or ""."""
-        way = self._ways.get(key)
-        return way.place if way and way.up_since is not None and now - way.up_since >= _SETTLED_SECONDS else ""
+        peer = self._ways.get(key)
+        return peer.place if peer and peer.up_since is not None and now - peer.up_since >= _SETTLED_SECONDS else ""
 
     def _places(self, key: str, way: _Way) -> list[str]:
-        places = list(self._resolver.addresses(way.address))
+        candidates = list(self._resolver.addresses(way.address))
         if way.lost_since is not None:
-            places += [place for address in self._listed.get(key, ()) for place in self._resolver.addresses(address)]
+            candidates += [
+                place for address in self._listed.get(key, ()) for place in self._resolver.addresses(address)
+            ]
         if host := self._seen_at.get(key):
-            places.append(with_port(host, int(way.address.rpartition(":")[2])))
-        return list(dict.fromkeys(places))
+            candidates.append(with_port(host, int(way.address.rpartition(":")[2])))
+        return list(dict.fromkeys(candidates))
 
     def _explain(self, way: _Way) -> tuple[str, str]:
-        """Return why a server is not reached, and what to do."""
+        """Return why a peer is unreachable, and what to do."""
         if not way.place:
             reason = self._resolver.fault(way.address) or "its name is still being looked up"
             return reason, "give that name an address in DNS or in /etc/hosts, or write the right name"

@@ -1,18 +1,17 @@
-"""How a server gets another key pair while the cluster works. Pure functions.
+"""Online rotation of a server's key pair. Pure functions.
 
-1. An operator tells the leader the new public key. The log then has it beside the one in use, as the
-   member's `next_key`. The other servers accept the member under both keys, and try both to reach it.
+1. An operator sends the new public key to the leader, which logs it as the member's `next_key`.
+   The other servers accept the member under both keys, and try both to reach it.
 2. The operator puts the new pair into the server's key file and restarts the server. It may start
-   under either key.
-3. The leader hears the restarted server's hello under the new key. It then makes this the member's
-   only key. As soon as that is committed, the old pair is refused.
+   with either key.
+3. The leader receives the restarted server's hello under the new key, and makes that the member's
+   only key. Once this is committed, the old pair is rejected.
 
-The operator may stop between the steps, and announce the old key again to take the new one back. A
-server whose key was stolen is safe only after step 3. So the proved use of the new pair alone ends
-the change, and nothing delays it.
+The operator may pause between steps, or cancel by announcing the old key again. A server whose key
+was stolen is safe only after step 3, so proof of the new pair completes the rotation immediately.
 
-Agents and clients draw a pair for each run. They learn both keys of a server from the list of
-servers, and try the other one if a handshake fails.
+Agents and clients generate a key pair per run. They learn both keys of a server from the server
+list, and try the other if a handshake fails.
 """
 
 from collections.abc import Callable, Iterable
@@ -42,8 +41,8 @@ def require_free(others: Iterable[Member], key: str) -> None:
 
 
 def announced(members: Iterable[Member], server: ServerId, key: str) -> ChangeKey:
-    """Return the change for step 1, or one that takes back an earlier announcement if the key is
-    the present one. Raises: ConflictError."""
+    """Return the change for step 1. Announcing the current key cancels a rotation. Raises:
+    ConflictError."""
     by_id = {member.id: member for member in members}
     member = by_id.pop(server)
     require_free(by_id.values(), key)
@@ -51,8 +50,8 @@ def announced(members: Iterable[Member], server: ServerId, key: str) -> ChangeKe
 
 
 def completed(members: Iterable[Member], key_in_use: Callable[[Member], str | None]) -> ChangeKey | None:
-    """Return the change for step 3, if one is due. `key_in_use` returns the key that a member's
-    present run has proved to this leader."""
+    """Return the change for step 3, if one is due. `key_in_use` returns the key with which a member
+    has authenticated to this leader in its current boot."""
     for member in members:
         if member.next_key and key_in_use(member) == member.next_key:
             return ChangeKey(member.id, member.next_key)

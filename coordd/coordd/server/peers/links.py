@@ -1,5 +1,5 @@
-"""Send and receive messages of other servers, and accept only those whose key belongs to the
-sender."""
+"""Sends and receives peer messages, and drops those whose claimed sender does not own the
+connection's key."""
 
 from collections.abc import Mapping, Sequence
 
@@ -26,14 +26,14 @@ _BEFORE_CLUSTER = (Hello, FoundingNote)
 
 
 def seeds_in(settings: ServerSettings) -> list[tuple[str, str]]:
-    """Return the name and the host of the other servers in `join`. A name that no server has may be
-    a DNS name that stands for several."""
+    """Return the name and host of each other server in `join`. A name that matches no server may be
+    a DNS name for several."""
     seeds = [split_seed(seed) for seed in settings.seeds]
     return [(name, address.rpartition(":")[0]) for name, address in seeds if name != settings.name and ":" in address]
 
 
 def own_hosts_in(settings: ServerSettings) -> list[str]:
-    """Return the hosts that `join` names for this server, and those that it names for nobody."""
+    """Return the hosts in `join` that are listed under this server's name or without a name."""
     seeds = [split_seed(seed) for seed in settings.seeds]
     return [address.rpartition(":")[0] for name, address in seeds if name in ("", settings.name) and ":" in address]
 
@@ -69,23 +69,24 @@ class PeerLinks:
         """Keys of servers to which no connection can be opened, and why."""
         self._listed_otherwise: frozenset[str] = frozenset()
         self._own_place = "", ""
-        """The known address of this server, and where others reach it, when that was last looked for."""
+        """Cached: this server's known address, and the address at which peers reach it."""
         self._look_at = 0.0
 
     def follow_roster(self) -> None:
         """Connect to the servers in the roster, and accept exactly these."""
         contacts = self._roster.contacts()
         self._gate.accept(contacts)
-        places = self._ways.find(contacts, self._sockets.connected_peers(), self._in_file(contacts))
-        # Connections are named by keys, so that they survive when the identity behind a key becomes
-        # known.
+        addresses = self._ways.find(contacts, self._sockets.connected_peers(), self._in_file(contacts))
+        # Connections are identified by key, so they survive when the key's server id becomes known.
         earlier = self._missing
-        self._missing = self._sockets.set_peers({ServerId(key): (place, key) for key, place in places.items() if place})
+        self._missing = self._sockets.set_peers(
+            {ServerId(key): (address, key) for key, address in addresses.items() if address}
+        )
         for key in self._missing.keys() - earlier.keys():
             self._log.warning("no connection", server=self._roster.name_of(key), reason=self._missing[key])
 
-        # Without a leader this server asks the servers in its configuration file. So old keys there
-        # are reported.
+        # Without a leader this server queries the servers in its configuration file, so warn about
+        # stale keys there.
         earlier_names, self._listed_otherwise = self._listed_otherwise, self._roster.listed_otherwise()
         for name in sorted(self._listed_otherwise - earlier_names):
             self._log.warning(
@@ -95,28 +96,28 @@ class PeerLinks:
     def _in_file(self, contacts: Mapping[str, str]) -> dict[str, tuple[str, ...]]:
         """Return, for each key, the Raft addresses that the configuration file has for it."""
         names = {key: self._roster.name_of(key) for key in contacts}
-        listed = {one.public_key: one.raft_address for one in self._roster.listed().values()}
-        found = {}
+        listed = {contact.public_key: contact.raft_address for contact in self._roster.listed().values()}
+        addresses = {}
         for key, address in contacts.items():
             hosts = [host for name, host in self._seeds if name == names[key] or name not in names.values()]
             seeds = [f"{host}:{address.rpartition(':')[2]}" for host in hosts]
-            found[key] = (*([listed[key]] if key in listed else []), *seeds)
-        return found
+            addresses[key] = (*([listed[key]] if key in listed else []), *seeds)
+        return addresses
 
     def turn(self, now: float) -> None:
-        """Try other addresses of servers that are not reached, and log who stays away."""
+        """Try other addresses of unreachable peers, and log those that stay unreachable."""
         if self._ways.turn(self._sockets.connected_peers(), self._sockets.refused_peers(), now) or self._missing:
             self.follow_roster()
-        # The members refuse the connections of a server that no configuration names, so there is no
-        # point in reporting them.
-        is_stranger = not self._roster.configured and not self._roster.listed()
-        for trouble in self._ways.troubles(now) if not is_stranger else ():
+        # Members reject connections from a server that is in no configuration, so those failures
+        # are not worth logging.
+        is_unlisted = not self._roster.configured and not self._roster.listed()
+        for peer in self._ways.troubles(now) if not is_unlisted else ():
             self._log.warning(
                 "not reached",
-                server=self._roster.name_of(trouble.key),
-                address=trouble.address,
-                reason=trouble.reason,
-                advice=trouble.advice,
+                server=self._roster.name_of(peer.key),
+                address=peer.address,
+                reason=peer.reason,
+                advice=peer.advice,
             )
 
     def place_of(self, member: Member, now: float) -> str:
@@ -131,13 +132,13 @@ class PeerLinks:
         return self._ways.place_of(key, now)
 
     def _from_outside(self, known: str, now: float) -> str:
-        """Return where others most likely reach this server. Its host may have got another address,
-        or have had none yet when the cluster was founded."""
+        """Return the address at which peers most likely reach this server. Its host may have
+        changed address, or had none at bootstrap."""
         if now >= self._look_at or known != self._own_place[0]:
             self._look_at = now + _LOOK_SECONDS
             port = known.rpartition(":")[2]
-            places = [place for host in self._own_hosts for place in self._resolver.addresses(f"{host}:{port}")]
-            self._own_place = known, seen_from_outside(known, [split_address(place)[0] for place in places])
+            addresses = [address for host in self._own_hosts for address in self._resolver.addresses(f"{host}:{port}")]
+            self._own_place = known, seen_from_outside(known, [split_address(place)[0] for place in addresses])
         return self._own_place[1]
 
     def send(self, message: PeerMessage) -> bool:
@@ -152,7 +153,7 @@ class PeerLinks:
         return sent
 
     def send_to_key(self, key: str, message: Hello | FoundingNote) -> bool:
-        """Send a hello or a founding message. The receiver's identity need not be known for these."""
+        """Send a hello or a bootstrap message. These do not require the receiver's server id."""
         return self._sockets.send(ServerId(key), encode_peer("", message))
 
     def connected(self, servers: list[ServerId]) -> frozenset[ServerId]:
@@ -164,9 +165,9 @@ class PeerLinks:
         return bool(self.connected([server]))
 
     def receive(self, max_messages: int, max_bytes: int) -> list[tuple[str, str, PeerMessage]]:
-        """Return the received messages, each with the sender's key and the cluster's ID. Messages
-        under a false identity are dropped."""
-        found = []
+        """Return the received messages, each with the sender's key and the cluster id. Messages
+        with a spoofed sender are dropped."""
+        received = []
         for key, frame in self._sockets.receive(max_messages, max_bytes):
             try:
                 envelope = decode_peer(frame)
@@ -174,11 +175,13 @@ class PeerLinks:
                 self._observed.dropped += 1
                 continue
             message = envelope.message
-            believed = self._roster.believes_hello if isinstance(message, _BEFORE_CLUSTER) else self._roster.believes
-            if believed(message.sender, key):
+            is_authentic = (
+                self._roster.believes_hello if isinstance(message, _BEFORE_CLUSTER) else self._roster.believes
+            )
+            if is_authentic(message.sender, key):
                 if isinstance(message, Hello):
                     self._ways.seen(key, self._sockets.host_of(key))
-                found.append((key, envelope.cluster_id, message))
+                received.append((key, envelope.cluster_id, message))
             else:
                 self._observed.dropped += 1
-        return found
+        return received

@@ -1,13 +1,13 @@
-"""Which servers this one connects to and accepts. No input or output.
+"""The set of peers that this server connects to and accepts. No I/O.
 
-- The configuration file lists servers. They count before there is a cluster.
-- The replicated configuration has the members. It counts afterwards.
-- Known servers may *vouch* for others. Their word counts while this server's own configuration may
-  be out of date, for members that it lacks, and for additional keys of members that it has.
-- A server tells its own address in its hello. That wins, since it knows best (rule 78).
+- Before bootstrap, the peers are the servers in the configuration file.
+- Afterwards they are the members of the replicated configuration.
+- Known servers may *vouch* for others. While this server's configuration may be stale, that adds
+  members that it lacks, and additional keys of members that it has.
+- A server advertises its own address in its hello. That address takes precedence (rule 78).
 
-Connections are kept by public key, so they survive when the identity behind a key becomes known. A
-message counts only if the identity that it claims belongs to the key that the handshake has proved.
+Connections are identified by public key, so they survive when the key's server id becomes known. A
+message is accepted only if its claimed sender owns the key that the handshake authenticated.
 """
 
 from collections.abc import Collection, Iterable, Mapping
@@ -21,7 +21,7 @@ from coordd.settings.config import SERVER_ADDRESS
 from coordd.types import Configuration, Index, Member, ServerId, server_name
 
 MAX_VOUCHED = 32
-"""Greatest number of servers that are accepted because others vouch for them."""
+"""Maximum number of servers accepted because others vouch for them."""
 
 
 class Contact(msgspec.Struct, frozen=True):
@@ -52,24 +52,24 @@ class Roster:
     ) -> None:
         self._me = me
         self._keys: dict[ServerId, tuple[str, ...]] = {}
-        """Results of `keys_of` since the last change. They are needed for each message."""
+        """Cache of `keys_of`, which is called for every message."""
         self._configured: dict[ServerId, Member] = {}
         """Members of the latest and of the committed configuration, and some that have just left."""
         self._members: dict[ServerId, Member] = {}
         """The same members, with the new keys from the configuration file."""
         self.follow_file(listed, moved, new_keys)
         self._vouched: dict[ServerId, Member] = {}
-        """Members that known servers vouch for. This server's configuration counts before them."""
+        """Members that known servers vouch for. This server's configuration takes precedence."""
         self._vouched_index: Index = 0
         self._expected: dict[str, Contact] = {}
         """Servers that are about to be added, by name."""
         self._learned: dict[str, ServerId] = {}
         """The identity that last said hello under each key."""
         self._said: dict[str, tuple[str, str]] = {}
-        """For each key, the Raft address that was known when its owner said hello, and the one that
-        it gave, which is used until the known one changes."""
+        """For each key: the Raft address known at the time of its hello, and the address that the
+        hello advertised. The latter is used until the known address changes."""
 
-    # --- what changes -------------------------------------------------------------------------------------------------
+    # --- --- updates ------------------------------------------------------------------------------------------------------
 
     def follow_file(
         self,
@@ -77,7 +77,7 @@ class Roster:
         moved: Mapping[str, tuple[str, str]],
         new_keys: Mapping[str, str] = MappingProxyType({}),
     ) -> None:
-        """Replace what the configuration file says."""
+        """Replace the entries from the configuration file."""
         self._keys.clear()
         self._moved = moved
         self._new_keys = new_keys
@@ -86,17 +86,17 @@ class Roster:
         """Servers in the configuration file, who may know the cluster's members."""
 
     def vouch(self, members: Iterable[Member], index: Index) -> None:
-        """Add members that a known server has told, as of the configuration at `index`. They count
-        until `vouch_no_more`. If there are too many, the latest are kept."""
+        """Add members reported by a known server, as of the configuration at `index`. They are
+        accepted until `clear_vouched`. If there are too many, the latest are kept."""
         self._keys.clear()
-        told = {member.id: member for member in members}
-        older, newer = (self._vouched, told) if index >= self._vouched_index else (told, self._vouched)
-        every = [(server, member) for server, member in older.items() if server not in newer] + list(newer.items())
-        self._vouched = dict(every[-MAX_VOUCHED:])
+        reported = {member.id: member for member in members}
+        older, newer = (self._vouched, reported) if index >= self._vouched_index else (reported, self._vouched)
+        merged = [(server, member) for server, member in older.items() if server not in newer] + list(newer.items())
+        self._vouched = dict(merged[-MAX_VOUCHED:])
         self._vouched_index = max(index, self._vouched_index)
 
     def vouch_no_more(self) -> None:
-        """Forget the members that others have told: this server's configuration is up to date."""
+        """Forget the vouched members, because this server's configuration is up to date."""
         self._keys.clear()
         self._vouched, self._vouched_index = {}, 0
 
@@ -106,9 +106,11 @@ class Roster:
         departing: Iterable[ServerId],
         earlier: Iterable[Configuration] = (),
     ) -> None:
-        """Follow a change of the replicated configuration. Members that have left are kept while
-        they are still being told (`departing`), unless a later identity has taken their key. They
-        are looked for in the `earlier` configurations too."""
+        """Apply a change of the replicated configuration.
+
+        Removed members are kept while they are being notified (`departing`), unless a later
+        incarnation has taken their key. They are also looked up in the `earlier` configurations.
+        """
         self._keys.clear()
         present = {m.id: m for configuration in configurations for m in _later_lives_last(configuration)}
         taken = {key for m in present.values() for key in keys_of(m)}
@@ -127,20 +129,20 @@ class Roster:
         self._expected.pop(name, None)
 
     def greeted(self, server: ServerId, key: str, raft_address: str = "") -> bool:
-        """Note that this identity said hello. Returns whether it gave a new address."""
+        """Record a hello from this server. Return whether it advertised a new address."""
         self._keys.clear()
         self._learned[key] = server
-        its: list[Member | Contact] = [member for member in self._known() if member.id == server]
-        if not its and not self._members:
-            its = [contact for contact in self._listed.values() if contact.name == server_name(server)]
-        known = next((one for one in its if one.public_key == key), None)
+        records: list[Member | Contact] = [member for member in self._known() if member.id == server]
+        if not records and not self._members:
+            records = [contact for contact in self._listed.values() if contact.name == server_name(server)]
+        known = next((record for record in records if record.public_key == key), None)
         if known is None or SERVER_ADDRESS.find_fault(raft_address) is not None:
             return False
         before = self.contacts().get(key)
         self._said[key] = (known.raft_address, raft_address)
         return self.contacts().get(key) != before
 
-    # --- what follows -------------------------------------------------------------------------------------------------
+    # --- --- queries ------------------------------------------------------------------------------------------------------
 
     @property
     def configured(self) -> bool:
@@ -151,18 +153,18 @@ class Roster:
         return self._vouched.values()
 
     def to_ask(self, *, listed: bool) -> set[tuple[str, str]]:
-        """Return the client address and key of all servers that may be asked who the members are,
-        also of those `listed` in the configuration file."""
+        """Return the client address and key of every server that can be queried for the members.
+        With `listed`, include those in the configuration file."""
         members = [*self._vouched.values(), *self._members.values()]
-        found = {(self.addresses(m)[1], m.public_key) for member in members for m in under_each_key(member)}
+        targets = {(self.addresses(m)[1], m.public_key) for member in members for m in under_each_key(member)}
         if listed:
-            found |= {(contact.client_address, contact.public_key) for contact in self._listed.values()}
+            targets |= {(contact.client_address, contact.public_key) for contact in self._listed.values()}
         own = self._own_keys()
-        return {(address, key) for address, key in found if key not in own}
+        return {(address, key) for address, key in targets if key not in own}
 
     def addresses(self, member: Member) -> tuple[str, str]:
-        """Return the Raft and the client address at which a member is reached: those of the
-        configuration file, else those that it gives itself, else the replicated ones."""
+        """Return a member's Raft and client addresses. The configuration file takes precedence,
+        then the advertised address, then the replicated configuration."""
         return self._moved.get(member.name, (self._raft_address(member), member.client_address))
 
     def with_new_key(self, member: Member) -> Member:
@@ -171,22 +173,22 @@ class Roster:
         return member if key == member.public_key else msgspec.structs.replace(member, next_key=key)
 
     def _raft_address(self, known: Member | Contact) -> str:
-        before, said = self._said.get(known.public_key, ("", ""))
-        return said if before == known.raft_address else known.raft_address
+        before, advertised = self._said.get(known.public_key, ("", ""))
+        return advertised if before == known.raft_address else known.raft_address
 
     def contacts(self) -> dict[str, str]:
         """Return the Raft address of every server to connect to, by key."""
-        found = {m.public_key: self.addresses(m)[0] for m in self._known()}
+        addresses = {m.public_key: self.addresses(m)[0] for m in self._known()}
         if not self._members:
-            found |= {contact.public_key: self._raft_address(contact) for contact in self._listed.values()}
-        found |= {contact.public_key: contact.raft_address for contact in self._expected.values()}
+            addresses |= {contact.public_key: self._raft_address(contact) for contact in self._listed.values()}
+        addresses |= {contact.public_key: contact.raft_address for contact in self._expected.values()}
         own = self._own_keys()
-        return {key: address for key, address in found.items() if key not in own}
+        return {key: address for key, address in addresses.items() if key not in own}
 
     def keys_of(self, server: ServerId) -> tuple[str, ...]:
         """Return the keys under which a server is reached, perhaps an old and a new one."""
         keys = self._keys.get(server, ())
-        # Results for unknown names are not kept, since strangers may invent any number.
+        # Don't cache misses, since a sender can invent any number of names.
         if not keys and (keys := self._find_keys(server)):
             self._keys[server] = keys
         return keys
@@ -203,14 +205,14 @@ class Roster:
         return self._me
 
     def believes(self, server: ServerId, key: str) -> bool:
-        """Return whether a Raft message from this sender may come under this key. Without a
-        configuration, that is so for listed servers too."""
+        """Return whether a Raft message from this sender is accepted under this key. Before there
+        is a configuration, listed servers are accepted too."""
         keys = self._keys.get(server) or self.keys_of(server)
         return key in keys and (server in self._members or server in self._vouched or not self._members)
 
     def believes_hello(self, server: ServerId, key: str) -> bool:
-        """Return whether this server may say hello under this key. Every accepted key may, but only
-        with the name that belongs to it."""
+        """Return whether a hello from this server is accepted under this key. Any known key is, but
+        only with its own server name."""
         names = {contact.name for contact in self._contacts() if contact.public_key == key}
         names |= {m.name for m in self._known() if m.public_key == key}
         return server_name(server) in names
@@ -241,21 +243,21 @@ class Roster:
         return self._learned.get(key)
 
     def _known(self) -> Collection[Member]:
-        """Return each member once for each of its keys. If others vouch for a member too, this
-        server's configuration counts. Callers that collect by key keep the last one, which is the
-        newest identity."""
+        """Return each member once per key. This server's configuration takes precedence over
+        vouched entries. Callers that index by key keep the last entry, which is the newest
+        incarnation."""
         if not self._vouched and not any(m.next_key for m in self._members.values()):
             return self._members.values()
-        found: list[Member] = []
+        members: list[Member] = []
         for server in self._members | self._vouched:
             by_key = {
-                one.public_key: one
+                member.public_key: member
                 for known in (self._vouched, self._members)
                 if server in known
-                for one in under_each_key(known[server])
+                for member in under_each_key(known[server])
             }
-            found += by_key.values()
-        return found
+            members += by_key.values()
+        return members
 
     def _member_keys(self, server: ServerId) -> tuple[str, ...]:
         """Return the keys of a member, those in this server's configuration first."""
@@ -290,6 +292,6 @@ def new_keys_in(settings: ServerSettings) -> dict[str, str]:
 
 
 def _later_lives_last(configuration: Configuration) -> list[Member]:
-    """Return the members so that a server's newest identity comes last. After the loss of its disk
-    that is a learner, and votes once the old identity is leaving."""
+    """Return the members with each server's newest incarnation last. After a disk loss the new
+    incarnation is a learner, and becomes a voter when the old one is leaving."""
     return sorted(configuration.members, key=lambda m: (m.id not in configuration.leaving, not m.voter))

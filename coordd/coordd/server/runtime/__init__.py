@@ -1,1 +1,1 @@
-"""What a server has around it: its volume, memory, threads, child processes and health port."""
+"""Runtime support for a server: sizing to disk and memory, threads, child processes and metrics."""

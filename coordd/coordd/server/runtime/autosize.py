@@ -1,9 +1,9 @@
-"""Reduce a server's files on a small volume, and its caches on a machine with little memory. The
-default settings are meant for volumes of 512 MiB and 1 GiB of memory.
+"""Scales file and cache sizes down on a small volume or a host with little memory. The defaults
+assume a 512 MiB volume and 1 GiB of memory.
 
-The shares of a small volume: an eighth for the reserve (`storage/reserve.py`), an eighth for the
-log, and a thirty-second each for the write-ahead logs and for writes under way. About half is left
-for the state. When the volume becomes full, the reserve has room for everything that has begun.
+A small volume is divided into 1/8 for the reserve (`storage/reserve.py`), 1/8 for the log, and 1/32
+each for the write-ahead logs and for in-flight writes. About half remains for the state. If the
+volume fills up, the reserve covers all work in progress.
 """
 
 import os
@@ -38,8 +38,8 @@ def fitted(settings: ServerSettings, volume: int) -> ServerSettings:
 
 
 def fitted_to_disk(settings: ServerSettings) -> ServerSettings:
-    """Return the settings with sizes that fit the volume of the data folder. Raises: StorageError
-    if the volume is too small for a server without a log there."""
+    """Return the settings scaled to the data directory's volume. Raises: StorageError if there is
+    no log yet and the volume is too small."""
     volume = volume_bytes(settings.data_dir)
     if volume == 0:
         return settings
@@ -51,10 +51,10 @@ def fitted_to_disk(settings: ServerSettings) -> ServerSettings:
 
 
 def volume_bytes(directory: Path) -> int:
-    """Return the size of the volume that will hold the folder, or 0 if that is unknown."""
-    place = next((place for place in (directory, *directory.parents) if os.path.exists(place)), None)
+    """Return the size of the volume that will hold the directory, or 0 if unknown."""
+    ancestor = next((ancestor for ancestor in (directory, *directory.parents) if os.path.exists(ancestor)), None)
     try:
-        disk = os.statvfs(place or "/")
+        disk = os.statvfs(ancestor or "/")
     except OSError:
         return 0
     return disk.f_blocks * disk.f_frsize
@@ -65,9 +65,8 @@ _MIN_CACHE_MIB = 8
 
 
 def fitted_to_memory(settings: ServerSettings, total: int = 0) -> ServerSettings:
-    """Return the settings with caches that fit the memory: at most a quarter of it for pages of the
-    state, and a sixteenth for the newest log entries. If `total` is 0, it is that of this machine
-    or container."""
+    """Return the settings with caches scaled to memory: at most 1/4 for state pages, and 1/16 for
+    the log tail. If `total` is 0, use the memory of this machine or container."""
     try:
         total = total or min(memory().total, own_limit() or sys.maxsize)
     except OSError:  # systemd's ProcSubset=pid hides /proc/meminfo

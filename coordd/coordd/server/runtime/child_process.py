@@ -1,5 +1,5 @@
-"""Child processes of a server. Each holds one end of a pair of sockets, and the server the other,
-so that each sees at once when the other one ends."""
+"""A server's child processes. Parent and child share a socket pair, so each notices immediately
+when the other exits."""
 
 import socket
 import subprocess
@@ -21,8 +21,8 @@ class Process(Protocol):
 
 
 def start_child(module: str, *arguments: str) -> tuple[socket.socket, Process]:
-    """Run `main()` of a module in a process of its own. Its first argument is the descriptor of its
-    end of the sockets. Raises: OSError."""
+    """Run a module's `main()` in a child process. Its first argument is the descriptor of its end
+    of the socket pair. Raises: OSError."""
     ours, theirs = socket.socketpair()
     with theirs:
         try:
@@ -32,7 +32,7 @@ def start_child(module: str, *arguments: str) -> tuple[socket.socket, Process]:
                 stdout=subprocess.DEVNULL,
                 pass_fds=(theirs.fileno(),),
                 env=unset_environment(),
-                # Ctrl-C at the terminal is for the server, which ends its children in order.
+                # Only the server gets Ctrl-C, and it stops its children in order.
                 start_new_session=True,
             )
         except BaseException:
@@ -42,7 +42,7 @@ def start_child(module: str, *arguments: str) -> tuple[socket.socket, Process]:
 
 
 class Restarts(Backoff):
-    """Says when a lost child is started again: after a pause that grows from a second to a minute."""
+    """Schedules restarts of a child process, with backoff from one second to one minute."""
 
     def __init__(self) -> None:
         super().__init__(_FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS)

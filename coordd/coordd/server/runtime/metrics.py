@@ -7,7 +7,7 @@ from coordd.processes.log_output import Log
 from coordd.raft.output import LogEvent
 
 SLOW_WRITE_SECONDS = 0.25
-"""Duration of a write to disk from which on it counts as slow. Quick disks take some milliseconds."""
+"""Threshold for a slow disk write. Fast disks take a few milliseconds."""
 _SLOW_IN_A_ROW = 3
 
 
@@ -16,7 +16,7 @@ class ServerMetrics:
     """Counts since the start of this process."""
 
     dropped: int = 0
-    """Messages to other servers that were dropped, for want of a connection or of room."""
+    """Peer messages dropped because there was no connection or no buffer space."""
     compactions: int = 0
     snapshots_sent: int = 0
     snapshots_installed: int = 0
@@ -34,28 +34,28 @@ class ServerMetrics:
     reads_index: int = 0
     reads_stale: int = 0
     requests_refused: int = 0
-    """Requests refused for want of room. These clients were told to try again."""
+    """Requests rejected because of overload. The clients were asked to retry."""
     requests_failed: int = 0
     """Requests that failed with an unexpected exception. The log reports each kind once."""
     tick_late_ms_max: float = 0.0
-    """The longest delay with which the loop has met a deadline."""
+    """The longest delay of the loop past a timer's deadline."""
     fsync_seconds: float = 0.0
     """Duration of the last group commit."""
 
     entries_forgotten: int = 0
-    """Entries that this server had acknowledged, but that were missing at the start: its folder is
-    an old copy, or its disk lost writes. The leader has sent them again."""
+    """Acked entries that were missing at boot, because the data directory is an old copy or the
+    disk lost writes. The leader has resent them."""
     clock_ahead_seconds: float = 0.0
     """By how much this server's clock is ahead of the others', or 0 if the difference is small."""
     disk_lacks_bytes: int = 0
     """How many bytes must become free on the disk before all writes are accepted again."""
     slow_writes: int = 0
-    """Number of slow writes to disk since the last quick one."""
+    """Consecutive slow disk writes."""
     disk_slow_seconds: float = 0.0
     """Duration of the last write if the disk is slow, or 0."""
 
     def written(self, seconds: float) -> LogEvent | None:
-        """Note how long a write took. Returns a fact if the disk's speed has changed."""
+        """Record a write's duration. Return a log event if the disk became slow or recovered."""
         before = self.disk_slow_seconds
         self.slow_writes = self.slow_writes + 1 if seconds >= SLOW_WRITE_SECONDS else 0
         self.disk_slow_seconds = seconds if self.slow_writes >= _SLOW_IN_A_ROW else 0.0
@@ -64,7 +64,7 @@ class ServerMetrics:
         return LogEvent("disk is quick again" if before else "disk is slow", {"write_s": round(seconds, 2)})
 
     def count(self, fact: LogEvent) -> None:
-        """Count a fact that the core has reported, if there is a counter for it."""
+        """Count a log event from the core, if it has a counter."""
         if fact.name == "pre-candidate":
             self.elections_begun += 1
         elif fact.name == "leader":

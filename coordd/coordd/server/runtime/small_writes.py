@@ -1,11 +1,11 @@
-"""Write small amounts of log on the loop's own thread.
+"""Performs small log writes directly on the event loop's thread.
 
-Handing a single entry to the writer thread and being woken by it takes longer than writing it. So
-while writes usually take less than 2 ms, the loop writes the few entries of a turn itself, after it
-has sent the turn's messages.
+Handing one entry to the writer thread and being woken by it takes longer than the write. So while
+writes typically take under 2 ms, the loop writes an iteration's few entries itself, after sending
+that iteration's messages.
 
-If the disk hangs in such a write, the whole server hangs. That is acceptable: a leader with a
-hanging disk has to fall silent anyway (rule 99).
+If the disk stalls during such a write, the whole server stalls. That is acceptable: a leader with a
+stalled disk must stop sending anyway (rule 99).
 """
 
 from coordd.storage.writer import Job, LogWriter
@@ -17,8 +17,8 @@ _SLOW_SECONDS = 0.002
 
 
 class SmallWrites:
-    """Does small writes itself and passes all other jobs to the writer thread. The loop must call
-    `write` once a turn."""
+    """Performs small writes inline and passes all other jobs to the writer thread. The loop must
+    call `write` in every iteration."""
 
     def __init__(self, writer: LogWriter) -> None:
         self._writer = writer

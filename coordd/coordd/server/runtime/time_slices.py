@@ -6,7 +6,7 @@ from typing import TypeVar
 T = TypeVar("T")
 
 SLICE_SECONDS = 0.005
-"""Length of a slice. A turn of the loop has several slices, and a heartbeat is due every 60 ms."""
+"""Length of a time slice. A loop iteration has several, and a heartbeat is due every 60 ms."""
 
 
 def begin_slice(clock: Callable[[], float], seconds: float = SLICE_SECONDS) -> Callable[[], bool]:
@@ -16,9 +16,9 @@ def begin_slice(clock: Callable[[], float], seconds: float = SLICE_SECONDS) -> C
 
 
 def until(over: Callable[[], bool], work: Iterable[T]) -> Iterator[T]:
-    """Yield pieces of work until `over` returns true, but at least one, so that every turn makes
-    progress. The remaining pieces are not taken from `work`."""
-    for piece in work:
-        yield piece
+    """Yield items until `over` returns true, but at least one, so that every loop iteration makes
+    progress. The remaining items are not consumed."""
+    for item in work:
+        yield item
         if over():
             return

@@ -10,8 +10,8 @@ from typing import Any
 
 
 class WorkerThread:
-    """One thread that does one piece of work after the other. Call `run` on the loop's thread. When
-    a result is there, the thread calls `wake`, and the loop must then call `turn`."""
+    """A thread that runs jobs sequentially. Call `run` on the loop's thread. When a result is
+    ready, the thread calls `wake`, and the loop must then call `turn`."""
 
     def __init__(self, name: str, wake: Callable[[], None]) -> None:
         self._executor = ThreadPoolExecutor(1, thread_name_prefix=name)

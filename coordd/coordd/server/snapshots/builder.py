@@ -1,14 +1,14 @@
-"""Build snapshots of this server's state for followers, check them, and delete them later.
+"""Builds, verifies and eventually deletes the snapshots that this server sends to followers.
 
-1. The helper thread copies the state's file.
-2. Index, term and configuration are read from the copy, and the log writer finds the log's checksum
-   chain at that index.
-3. The rows are compared with their digests, in short slices on the loop. So a damaged page of this
-   disk is never sent.
+1. The worker thread copies the state file.
+2. Index, term and configuration are read from the copy, and the log writer looks up the chained
+   checksum at that index.
+3. The rows are verified against their digests, in short time slices on the loop, so that a corrupt
+   page is never sent.
 
-Only one snapshot is made at a time, and the newest serves every follower that needs one. An older
-one is kept for followers to which it is being sent: beginning again with each newer one, they might
-never get a complete one. A follower continues from the log behind its snapshot, which is therefore kept.
+One snapshot is built at a time, and the newest serves all followers. An older one is kept while it
+is being sent: a transfer that restarted with each new snapshot might never finish. The log after
+each snapshot is retained, because the follower continues from there.
 """
 
 from collections.abc import Callable, Collection
@@ -24,9 +24,9 @@ from coordd.storage.writer import ChainFound, FindChain
 from coordd.types import Index, ServerId, SnapshotMeta
 
 _PAUSE_SECONDS = 5.0
-"""Pause after a snapshot that could not be made. A moment later there would hardly be more space."""
+"""Delay after a failed build. An immediate retry would hardly find more space."""
 _CHECK_SECONDS, _CHECK_PAUSE_SECONDS = 0.0015, 0.01
-"""Length of one slice of checking a file, and the pause until the next."""
+"""Length of one verification time slice, and the delay until the next."""
 
 
 @dataclass(slots=True, eq=False)
@@ -38,8 +38,8 @@ class BuiltSnapshot:
     snapshot: SnapshotMeta
     needed_at: float
     delivered: set[ServerId] = field(default_factory=set)
-    """Followers that have received all of it. If one of them asks again, it could not use the file:
-    that may be damaged, so another snapshot is made."""
+    """Followers that have received the whole file. If one needs a snapshot again, the file may be
+    corrupt, so a new one is built."""
 
 
 @dataclass(slots=True)
@@ -63,7 +63,7 @@ class SnapshotBuilder:
         doubt: Callable[[], None],
         failed: Callable[[], None],
     ) -> None:
-        """Create the builder: see `Snapshots`. `failed` is called if one can't be made."""
+        """See `Snapshots` for the parameters. `failed` is called if a build fails."""
         self._store = deps.files
         self._helper = deps.worker
         self._submit = deps.writer.submit
@@ -85,7 +85,8 @@ class SnapshotBuilder:
 
     @property
     def indexes(self) -> list[Index]:
-        """Return the indexes of all snapshots. The one that is being made may turn out to be newer."""
+        """Return the indexes of all snapshots. For one still being copied, the index is a lower
+        bound."""
         copying = [] if self._copying is None else [self._copying]
         draft = [] if self._draft is None else [self._draft.position.applied]
         return [*copying, *draft, *(built.snapshot.index for built in self._ready)]
@@ -96,14 +97,14 @@ class SnapshotBuilder:
         return self._draft is not None and self._draft.chain is not None
 
     def usable(self, peer: ServerId, at_least: Index) -> BuiltSnapshot | None:
-        """Return a snapshot that helps this follower. If there is none, call `make`."""
+        """Return a snapshot that this follower can use. If there is none, call `make`."""
         newest = self._ready[-1] if self._ready else None
         if newest is None or newest.snapshot.index < at_least or peer in newest.delivered:
             return None
         return newest
 
     def make(self) -> None:
-        """Begin another snapshot, unless one is being made or has just failed. To be called until
+        """Start building a snapshot, unless a build is running or has just failed. Call this until
         `usable` returns one."""
         if self._copying is not None or self._draft is not None or self._clock() < self._not_before:
             return
@@ -121,7 +122,7 @@ class SnapshotBuilder:
             self._give_up(error)
             return
         self._draft = _Draft(file, position, Scrub(path))
-        self._submit(FindChain(position.applied))  # not later, since the log may be cut
+        self._submit(FindChain(position.applied))  # now, before the log is compacted further
 
     def chain_found(self, found: ChainFound) -> None:
         """Handle the log writer's answer to `FindChain`."""
@@ -133,7 +134,7 @@ class SnapshotBuilder:
             self._draft.chain = found.chain
 
     def turn(self, now: float, sent: Collection[BuiltSnapshot]) -> None:
-        """Check a part of a new snapshot, and delete those that are not needed any more."""
+        """Verify part of a new snapshot, and delete snapshots that are no longer needed."""
         draft = self._draft
         if draft is not None and draft.chain is not None and now >= draft.check_at:
             self._check(draft, draft.chain, now)
@@ -147,13 +148,13 @@ class SnapshotBuilder:
     def _check(self, draft: _Draft, chain: int, now: float) -> None:
         draft.check_at = now + _CHECK_PAUSE_SECONDS
         try:
-            fault = draft.check.step(begin_slice(self._clock, _CHECK_SECONDS))
+            problem = draft.check.step(begin_slice(self._clock, _CHECK_SECONDS))
         except StorageError as error:
             self._give_up(error)
             return
-        if fault:
-            self._give_up(DamagedError(f"the snapshot {draft.file.name} is damaged: {fault}"))
-        elif fault is not None:
+        if problem:
+            self._give_up(DamagedError(f"the snapshot {draft.file.name} is damaged: {problem}"))
+        elif problem is not None:
             self._finish(draft, chain, now)
 
     def _finish(self, draft: _Draft, chain: int, now: float) -> None:
@@ -176,7 +177,7 @@ class SnapshotBuilder:
         self._copying, self._not_before = None, self._clock() + _PAUSE_SECONDS
         self._drop_draft()
         self._report("snapshot failed", str(error))
-        # If the state was replaced meanwhile, there is no reason to doubt the new one.
+        # If the state was replaced meanwhile, the new one is not suspect.
         if isinstance(error, DamagedError) and self._source == self._state()[0]:
             self._doubt()
         self._failed()

@@ -1,12 +1,12 @@
-"""Get another state for a server whose own was found damaged.
+"""Replaces a corrupt state with a snapshot from the leader.
 
-The log contains what a server has promised, and the state only follows from it. So such a server
-goes on to vote, to accept entries and to count for their commitment. It does nothing for which it
-needs a state: it doesn't answer clients, lead, build snapshots or compact its log.
+Raft's guarantees rest on the log; the state is only derived from it. So the server keeps voting,
+accepting entries and counting towards commits. It does nothing that needs a state: serving clients,
+leading, building snapshots or compacting.
 
-It asks its leader for a snapshot until one arrives. If its log contains the snapshot's index, the
-file simply becomes the state. Otherwise the core replaces log and state, as for any follower that
-lags.
+It requests a snapshot from the leader until one arrives. If its log contains the snapshot's index,
+the file simply becomes the state. Otherwise the core replaces log and state, as for any lagging
+follower.
 """
 
 from coordd.messages.peer import StateWanted
@@ -19,11 +19,11 @@ from coordd.storage.writer import CompactLog
 from coordd.types import Base, Configuration, ServerId, SnapshotMeta
 
 _ASK_SECONDS = 1.0
-"""Pause between two requests for a state."""
+"""Seconds between snapshot requests."""
 
 
 class Resync:
-    """The replacement of one server's damaged state. The node owns it."""
+    """The resync of one server's corrupt state. Owned by the node."""
 
     def __init__(self, replica: Replica, links: PeerLinks, snapshots: Snapshots, writer: SmallWrites) -> None:
         self._replica = replica
@@ -34,10 +34,11 @@ class Resync:
         self.lost = False
         """Whether there is no state."""
         self.adopting: SnapshotMeta | None = None
-        """The snapshot that is replacing the lost state while the log stays, or None."""
+        """The snapshot that is replacing the lost state while the log is kept, or None."""
 
     def turn(self, now: float) -> None:
-        """Ask the leader for a state while there is none. To be called about ten times a second."""
+        """Request a snapshot from the leader while the state is lost. Call about ten times a
+        second."""
         leader, me = self._replica.leader, self._replica.me
         if not self._waits or leader is None or leader == me or now - self._asked_at < _ASK_SECONDS:
             return
@@ -53,8 +54,8 @@ class Resync:
             self._snapshots.send(order, now)
 
     def helps(self, snapshot: SnapshotMeta) -> bool:
-        """Return whether this snapshot can become the state while the log stays. Its index must be
-        in this log, with the same term."""
+        """Return whether this snapshot can replace the lost state while the log is kept. The log
+        must contain its index, with the same term."""
         log = self._replica.log
         known = log.base_index <= snapshot.index <= log.durable and log.term(snapshot.index) == snapshot.term
         return self._waits and known
@@ -64,8 +65,8 @@ class Resync:
         return self.lost and self.adopting is None and not self._replica.installing
 
     def adopt(self, snapshot: SnapshotMeta) -> None:
-        """Make the snapshot's file the state file. This changes its name in the log's database,
-        durably, and nothing else."""
+        """Make the snapshot the state file, by durably changing only the file name stored in
+        raft.db."""
         log = self._replica.log
         at, configuration = self._replica.configuration_at(log.base_index)
         self.adopting = snapshot
@@ -73,7 +74,7 @@ class Resync:
         self._writer.submit(CompactLog(base))
 
     def done(self) -> None:
-        """Note that there is a state again."""
+        """Record that the state has been restored."""
         self.lost, self.adopting = False, None
 
 

@@ -1,20 +1,20 @@
-"""Send the state to followers that need it, and receive it from a leader.
+"""Snapshot transfer from leader to follower, with credit-based flow control.
 
 1. The leader announces a snapshot (`InstallSnapshot`).
-2. The follower answers with a *credit*: "I have 0 bytes, and you may send 4 MiB."
-3. The leader sends chunks until the credit is used up. The follower stores them and gives more. So a
-   slow follower is never flooded, and an interrupted transfer continues where it stopped.
+2. The follower responds with a *credit*: "I have 0 bytes, and you may send 4 MiB."
+3. The leader sends chunks until the credit is used up. The follower stores them and grants more. So
+   a slow follower is never flooded, and an interrupted transfer resumes where it stopped.
 4. The follower verifies the file. Only after its last credit does the leader's core learn that the
    snapshot was sent.
 
-One file (`builder.py`) serves all followers that need a snapshot. A follower accepts only
-chunks of the transfer that its core expects. Nothing here blocks: files are copied and verified on a
-helper thread, or in slices.
+One file (`builder.py`) serves all followers. A follower accepts only chunks of the transfer that
+its core expects. Nothing here blocks: files are copied and verified on a worker thread, or in time
+slices.
 
-The settings limit how many transfers run at the same time, and the total rate. One without progress
-for `Deps.snapshot_idle_seconds` is given up, earlier if others wait for its place. The core asks
-again when the follower is heard. A transfer that was begun is finished, even if the log behind its
-snapshot is cut meanwhile: the follower is newer afterwards, and so is its next snapshot.
+Settings limit the number of concurrent transfers and their total rate. A transfer is aborted after
+`Deps.snapshot_idle_seconds` without progress, or sooner if others are queued. The core retries when
+the follower next responds. A transfer continues even if the log is compacted past its snapshot: the
+follower still advances, and its next snapshot is newer.
 """
 
 from collections.abc import Callable
@@ -35,16 +35,17 @@ from coordd.storage.throttle import Budget
 from coordd.types import Index, ServerId, SnapshotMeta, Term
 
 _GIVE_WAY_SECONDS = 2.0
-"""After this time without progress a transfer is given up if others wait: their snapshots may be
-needed for commits. It continues later where it stopped."""
+"""Idle timeout of a transfer while others are queued, whose snapshots may be needed for commits.
+The transfer resumes later where it stopped."""
 _REPEAT_SECONDS = 0.5
 """Time without a credit after which the announcement is repeated."""
 _KEEP_PART_SECONDS = 600.0
-"""How long a partly received snapshot is kept that no leader continues."""
+"""How long an abandoned partial snapshot is kept."""
 _REFUSE_SECONDS = 5.0
-"""How long a server ignores announcements after one for which it had no room."""
+"""How long a server ignores announcements after one that did not fit on its disk."""
 _FULL_SECONDS = 1.0
-"""Pause between attempts to open an installed state without space. Each reads all of it."""
+"""Delay between attempts to open an installed state on a full disk. Each attempt reads the whole
+file."""
 
 Outcome = SnapshotSent | SnapshotFailed | SnapshotReceived
 
@@ -57,12 +58,12 @@ class _Transfer:
     began: float
     progress_at: float
     built: BuiltSnapshot | None = None
-    """The snapshot that is sent. None while the transfer waits for its turn, or for a snapshot."""
+    """The snapshot being sent. None while the transfer is queued or waits for a build."""
     announced_at: float = float("-inf")
     sent: int = 0
     stored: int = 0
     furthest: int = 0
-    """The most bytes that the follower has ever stored. Beginning again is no progress."""
+    """The highest offset that the follower has stored. Resending earlier bytes is not progress."""
     allowed: int = 0
     verifying: bool = False
     """Whether the follower has everything and verifies it."""
@@ -83,10 +84,10 @@ class Snapshots:
     """All transfers of one server."""
 
     def __init__(self, deps: Deps, state: Callable[[], tuple[str, Index]], doubt: Callable[[], None]) -> None:
-        """Create the transfers.
+        """Create the transfer manager.
 
-        - `state` returns the name of the state's file and the index up to which it is applied.
-        - `doubt` is called if the state seems to be damaged.
+        - `state` returns the state file's name and its applied index.
+        - `doubt` is called if the state may be corrupt.
         """
         settings = deps.settings.raft
         self._me = deps.me
@@ -102,10 +103,11 @@ class Snapshots:
         self._open_state = deps.open_state
         self._idle_seconds = deps.snapshot_idle_seconds
         self.builder = SnapshotBuilder(deps, state, doubt, failed=self._not_built)
-        # Whether `turn` must be called in each turn of the loop. Else ten times a second is enough.
+        # Whether `turn` must be called in every loop iteration. Otherwise ten times a second is
+        # enough.
         self.active = True
         self._transfers: dict[ServerId, _Transfer] = {}
-        """Transfers in the order in which they were asked for. Only the first few are running."""
+        """Transfers in FIFO order. Only the first few are running."""
         self._expected: _Expected | None = None
         self._arrived_at = self._clock()
         """When a part of a snapshot last arrived, or when this server started."""
@@ -121,7 +123,7 @@ class Snapshots:
 
     @property
     def indexes(self) -> list[Index]:
-        """Return the indexes of all snapshots. Followers that get one need the log behind it."""
+        """Return the indexes of all snapshots. Their receivers need the log after these indexes."""
         return self.builder.indexes
 
     @property
@@ -151,9 +153,9 @@ class Snapshots:
     # --- sending ------------------------------------------------------------------------------------------------------
 
     def send(self, order: SendSnapshot, now: float) -> None:
-        """Begin to send a snapshot. Repeating an order has no effect: the transfer goes on."""
-        going = self._transfers.get(order.peer)
-        if going is not None and (going.order.session, going.order.term) == (order.session, order.term):
+        """Start sending a snapshot. Idempotent: a repeated order does not restart the transfer."""
+        existing = self._transfers.get(order.peer)
+        if existing is not None and (existing.order.session, existing.order.term) == (order.session, order.term):
             return
         self._transfers[order.peer] = _Transfer(order, now, now)
         self.active = True
@@ -171,7 +173,8 @@ class Snapshots:
         self._tell(SnapshotFailed(peer, transfer.order.session))
 
     def turn(self, now: float) -> None:
-        """Check new snapshots, and send what the credits allow, once a turn while `active`."""
+        """Verify new snapshots, and send as much as the credits allow. Call in every loop iteration
+        while `active`."""
         if self._opening_again is not None and now >= self._opening_again[0]:
             (_, attempt), self._opening_again = self._opening_again, None
             attempt()
@@ -181,16 +184,16 @@ class Snapshots:
         if not self._transfers:
             return
         others_wait = len(self._needing()) > self._receivers
-        patience = min(self._idle_seconds, _GIVE_WAY_SECONDS) if others_wait else self._idle_seconds
+        idle_timeout = min(self._idle_seconds, _GIVE_WAY_SECONDS) if others_wait else self._idle_seconds
         for peer, transfer in self._under_way():
-            self._go_on(peer, transfer, patience, now)
+            self._go_on(peer, transfer, idle_timeout, now)
         for peer, transfer in list(self._transfers.items()):
             if transfer.verifying:
                 self._go_on(peer, transfer, self._idle_seconds, now)
 
     def _go_on(self, peer: ServerId, transfer: _Transfer, patience: float, now: float) -> None:
         if transfer.built is None:
-            # The time until now was not the follower's fault.
+            # Waiting for a snapshot does not count towards the idle timeout.
             transfer.built, transfer.progress_at = self.builder.usable(peer, transfer.order.at_least), now
         if transfer.built is None:
             self.builder.make()
@@ -307,7 +310,7 @@ class Snapshots:
             self._expected = None
 
     def _made_room(self, error: DiskFullError) -> bool:
-        """Delete damaged states that were kept as evidence. Returns False if there were none."""
+        """Delete the quarantined state. Return False if there was none."""
         made = self._store.drop_evidence()
         self._report("damaged state deleted" if made else "snapshot failed", str(error))
         return made
@@ -322,7 +325,8 @@ class Snapshots:
         expected.verifying = True
 
         def done() -> None:
-            """End the transfer, whatever the result. After a bad one this server asks again."""
+            """Finish the transfer, whatever the result. After a failure this server requests it
+            again."""
             self._expected, expected.verifying = None, False
             self._credit(expected)
 
@@ -336,9 +340,9 @@ class Snapshots:
             self._tell(SnapshotReceived(expected.term, expected.leader, expected.session, expected.snapshot))
 
         def failed(error: Exception) -> None:
-            """Wait only for space or file descriptors. All other errors end the process: what could
-            not be synced may not be on the disk (rule 8), and an unreadable state must replace
-            nothing."""
+            """Retry only for lack of disk space or descriptors. Any other error is fatal: data
+            whose sync failed may not be on disk (rule 8), and an unreadable state must not be
+            installed."""
             if not (isinstance(error, DiskFullError) or lacks_descriptor(error)):
                 raise error
             done()
@@ -358,7 +362,7 @@ class Snapshots:
         self._helper.run(verify, verified, failed)
 
     def close(self) -> None:
-        """Close the file that is being received. The next start can continue it."""
+        """Close the partial file. The transfer can resume after a restart."""
         if self._expected is not None:
             self._expected.incoming.close()
 
