@@ -1,8 +1,7 @@
-"""Makes `coordd.client._sync` from `coordd.client._async` whenever the package is installed or built.
+"""Generates `coordd.client._sync` from `coordd.client._async` whenever the package is installed or built.
 
-What a program calls is written once, as coroutines. Only words are replaced, so that the blocking form reads like its
-source, and whoever debugs it sees real code. After a change of `_async`, `make dev` or `python build_hook.py` makes it
-anew.
+The client API is written once, as coroutines. The transformation is plain text substitution, as in unasync, so the
+blocking version reads like its source in a debugger. After changing `_async`, run `make dev` or `python build_hook.py`.
 """
 
 import re
@@ -12,7 +11,7 @@ from typing import Any
 CLIENT = Path(__file__).parent / "coordd" / "coordd" / "client"
 SOURCE, TWIN = CLIENT / "_async", CLIENT / "_sync"
 WRITTEN_TWICE = {"__init__.py", "shell.py"}
-"""By hand, in both packages."""
+"""Modules that are handwritten in both packages."""
 
 WORDS = (
     (r"  # noqa: ASYNC\d+", ""),

@@ -203,7 +203,7 @@ class HttpClient(AnyClient):
             content = answer.read()
         except (OSError, http.client.HTTPException) as error:
             # In TLS 1.3 the handshake succeeds even if the server refuses the client's certificate.
-            hint = "; it may demand a client's certificate" if self._context and not self._tls.cert_file else ""
+            hint = "; it may require a client certificate" if self._context and not self._tls.cert_file else ""
             if isinstance(ask.body, Write):
                 raise OutcomeUnknownError(f"the agent's answer was lost: {error}{hint}") from error
             raise NoLeaderError(f"the agent did not answer: {error}{hint}") from error
@@ -259,7 +259,7 @@ def _parts(address: str) -> tuple[str, str, str, str]:
     except ValueError:  # the port is not a number
         usable = False
     if not usable or split.query or split.fragment:
-        raise ConfigError(f"{shown!r} is no address of an HTTP API: must be such as http://127.0.0.1:8500")
+        raise ConfigError(f"invalid HTTP address {shown!r}: expected a URL such as http://127.0.0.1:8500")
     return shown, netloc, quote(unquote(split.path.rstrip("/"))) + PATH, unquote(auth)
 
 

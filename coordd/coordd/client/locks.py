@@ -83,17 +83,17 @@ class LockSettings:
 
     def __post_init__(self) -> None:
         if self.places < 1:
-            raise InvalidError(f"lock {self.name!r}: at least one must be able to hold it")
+            raise InvalidError(f"lock {self.name!r}: limit must be at least 1, not {self.places}")
         if not MIN_TTL_SECONDS <= self.ttl < math.inf:
             raise InvalidError(f"lock {self.name!r}: a TTL is a time from {MIN_TTL_SECONDS} s, not {self.ttl} s")
         if self.wait is not None and not self.wait >= 0:
             raise InvalidError(f"lock {self.name!r}: wait must be a time from 0 s, not {self.wait} s")
         if self.session and self.as_consul:
             raise InvalidError(
-                f"lock {self.name!r}: places that are shared with Consul's clients need a session of their own"
+                f"lock {self.name!r}: a Consul-compatible semaphore needs its own session; use fenced=True"
             )
         if self.shared and self.places > 1:
-            raise InvalidError(f"lock {self.name!r} is either shared or has places, not both")
+            raise InvalidError(f"lock {self.name!r} can't be both shared and have a limit")
 
     @property
     def wanted(self) -> tuple[WantedLock, ...]:

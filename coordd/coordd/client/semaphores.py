@@ -69,9 +69,9 @@ def take(
                 return request_types.expect(done, Done).index
             index, longest = answer.index, _RETRY_SECONDS  # another client has changed the list first
         elif wait == 0:
-            raise ConflictError(f"all {places} places of {name!r} are taken")
+            raise ConflictError(f"all {places} slots of {name!r} are taken")
         elif left <= 0:
-            raise LockTakenError(f"no place of {name!r} became free within {wait} s")
+            raise LockTakenError(f"no slot of {name!r} became free within {wait} s")
         else:
             index, longest = answer.index, _LONGEST_READ_SECONDS
 
@@ -110,7 +110,7 @@ def _holders(name: str, lock: KvPair | None, places: int) -> set[str]:
     try:
         state = msgspec.json.decode(lock.value, type=_Places)
     except msgspec.MsgspecError as error:
-        raise ConflictError(f"the key {lock.key!r} says nothing about places: {error}") from error
+        raise ConflictError(f"the key {lock.key!r} is not a valid semaphore: {error}") from error
     if state.limit != places:
         raise ConflictError(f"{name!r} has {state.limit} places for others, not {places}")
     return set(state.holders)
@@ -125,7 +125,7 @@ def _is_etcds(name: str, session: str, pairs: tuple[KvPair, ...], lock: KvPair |
 
 
 def _not_alone(name: str, places: int) -> ConflictError:
-    return ConflictError(f"{name!r} is used as a lock for one, not as one with {places} places")
+    return ConflictError(f"{name!r} is in use as an exclusive lock, not as a semaphore with limit {places}")
 
 
 def _write(name: str, places: int, holders: set[str], lock: KvPair | None) -> ClientRequest[Done]:

@@ -67,7 +67,7 @@ class CopyPart(RecordShape, frozen=True, tag="rcp"):
 
 
 class ReadCopy(Wire, frozen=True, tag="qcp"):
-    """Return the next batch for a mirror of this prefix. Result: `MirrorBatch`. Permission:
+    """Return the next batch for a mirror of this prefix. Result: `CopyPart`. Permission:
     key:read for the whole prefix. Errors: `conflict` if this side is not the owner,
     `no-history`."""
 
@@ -84,7 +84,7 @@ class YieldKeys(CommandOfLevel7, frozen=True, tag="cy"):
     epoch: _Epoch
     holder: str
     lineage: str
-    """Identifies the new owner's revision history, as in `MirrorPosition`."""
+    """Identifies the new owner's revision history, as in `CopiedTo`."""
     seen: CopiedTo = CopiedTo()
     """The new owner's mirror position when it was promoted."""
 

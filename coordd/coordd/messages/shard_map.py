@@ -1,12 +1,12 @@
-"""Decides to which cluster a request belongs, by the keys that it touches (`groups.py`).
+"""The shard map: routes a request to the cluster that owns its keys (`groups.py`).
 
-    homes = Homes([("metrics/", "metrics")])
-    homes.of(KvPut("metrics/a", b"1"))      -> "metrics"
-    homes.of(KvPut("app/b", b"1"))          -> "", which is the cluster that these homes are of
-    homes.of(KvList(""))                    -> ConflictError: the keys are in both
+    shards = ShardMap([("metrics/", "metrics")])
+    shards.of(KvPut("metrics/a", b"1"))      -> "metrics"
+    shards.of(KvPut("app/b", b"1"))          -> "", the cluster whose map this is
+    shards.of(KvList(""))                    -> ConflictError: the keys span both
 
-Servers and clients ask the same function. What is no key, such as a session or a service, has its
-home where the key "" would have it: in the first cluster.
+Servers and clients use the same function. Everything other than keys, such as sessions and
+services, belongs to the owner of the key "": the root cluster.
 """
 
 from collections.abc import Iterable, Iterator
@@ -28,10 +28,10 @@ class _Home(NamedTuple):
 
 
 class Homes:
-    """Where keys live, as one cluster sees it."""
+    """The owner of each prefix, as seen by one cluster."""
 
     def __init__(self, homes: Iterable[tuple[str, str]]) -> None:
-        """Take prefixes, each with the name of the cluster in which its keys live."""
+        """Build the map from (prefix, owner name) pairs."""
         known = [_Home(byte_range(prefix, prefix_end(prefix)), prefix, cluster) for prefix, cluster in homes]
         self._homes = sorted(known, key=lambda home: -len(home.keys.first))
 
@@ -39,16 +39,16 @@ class Homes:
         return bool(self._homes)
 
     def of(self, item: Command | Query) -> str:
-        """Return the name of the cluster that a request belongs to. Raises: ConflictError if it
-        touches keys in several ones. For a write under a fence that is InvalidError, since a
-        conflict would mean that the lock is lost."""
-        found: _Home | None = None
+        """Return the name of the cluster that owns a request's keys. Raises: ConflictError if they
+        span clusters; InvalidError instead for a fenced write, where a conflict would mean that the
+        lock is lost."""
+        owner: _Home | None = None
         has_others = False
         for keys in reach(item):
             has_others = has_others or keys is _OTHER_THINGS
-            home = next((one for one in self._homes if one.keys.holds(keys)), _HERE)
+            home = next((shard for shard in self._homes if shard.keys.holds(keys)), _HERE)
             inside = next((one for one in self._homes if one.cluster != home.cluster and _cuts(one.keys, keys)), home)
-            other = found if found is not None and found.cluster != home.cluster else inside
+            other = owner if owner is not None and owner.cluster != home.cluster else inside
             if other.cluster != home.cluster:
                 apart = home if home.cluster else other
                 live = f"keys below {apart.prefix[:64]!a} live in {apart.cluster[:64]}"
@@ -57,15 +57,15 @@ class Homes:
                 if has_others:
                     raise ConflictError(f"{live}, where there are no sessions, leases, locks or services")
                 raise ConflictError(f"{live}, and not all that is asked for does: ask for it apart")
-            found = home
-        return found.cluster if found is not None else ""
+            owner = home
+        return owner.cluster if owner is not None else ""
 
 
 _HERE = _Home(ByteRange(b"", b""), "", "")
 
 
 def _cuts(home: ByteRange, keys: ByteRange) -> bool:
-    """Return whether some of the keys have this home, and others have not."""
+    """Return whether the shard covers some but not all of the keys."""
     return home.meets(keys) and not home.holds(keys)
 
 

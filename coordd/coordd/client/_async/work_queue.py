@@ -90,7 +90,9 @@ class AsyncWorkQueue:
         if tries is not None and tries < 1:
             raise InvalidError(f"queue {name!r}: a job is tried at least once, not {tries} times")
         if not 0 <= backoff <= jobs.LONGEST_PAUSE_SECONDS:
-            raise InvalidError(f"queue {name!r}: a pause is 0 to {jobs.LONGEST_PAUSE_SECONDS:g} s, not {backoff} s")
+            raise InvalidError(
+                f"queue {name!r}: backoff must be 0 to {jobs.LONGEST_PAUSE_SECONDS:g} s, not {backoff} s"
+            )
         self.name = name
         self._client = client
         self._ttl = ttl
