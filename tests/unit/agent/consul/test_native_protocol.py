@@ -166,7 +166,7 @@ async def test_server_that_is_not_an_agent_is_detected() -> None:
         "http://x/?a",
         "http://x#a",
     ):
-        with pytest.raises(ConfigError, match="no address of an HTTP API"):
+        with pytest.raises(ConfigError, match="invalid HTTP address"):
             HttpClient(address)
 
 
@@ -199,7 +199,7 @@ async def test_https_with_certificates_on_both_sides(tmp_path: Path) -> None:
                 await on_thread(lambda: client.kv_get("a"))
         with (
             closing(HttpClient(address, tls=Tls(verify=False))) as client,
-            pytest.raises(CoorddError, match="may demand a client's certificate"),
+            pytest.raises(CoorddError, match="may require a client certificate"),
         ):
             await on_thread(lambda: client.kv_get("a"))
 
