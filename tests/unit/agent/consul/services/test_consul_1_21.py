@@ -119,7 +119,7 @@ async def test_reads_after_a_long_wait_get_a_new_deadline(
     waiter = asyncio.create_task(agent.get(f"/v1/{target}&index={index}"))
     await until(lambda: agent.requests.waiting > 0)
     later = SimpleNamespace(monotonic=lambda: time.monotonic() + 60)
-    for module in ("http.caller", "requests.routing"):
+    for module in ("consul.caller", "requests.dispatch"):
         monkeypatch.setattr(f"coordd_agent.{module}.time", later)
     await register(agent, "new", Service={"Service": "api"}, Check={"Name": "c"})
     assert (await waiter).status == 200
