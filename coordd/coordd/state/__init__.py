@@ -2,11 +2,11 @@
 
 Every server applies the same commands in the same order, and so has the same rows:
 
-1. `machine.Machine.apply` gets an entry of the log and decodes the command.
-2. `commands.py` has the function for each kind of command, such as `kv.put`.
-3. That function changes the tables (`schema.py`) in `rows.Rows`, or raises `limits.Refused`.
-4. Clients that wait for one of its topics wake up (`topics.py`).
+1. `machine.Machine.apply` receives a log entry and decodes the command.
+2. `commands.py` maps the command to its handler, such as `kv.put`.
+3. The handler changes the tables (`schema.py`) in `rows.Rows`, or raises `limits.Refused`.
+4. Watchers of the affected topics wake up (`topics.py`).
 
-`queries.py` has the function that answers each query. `permissions.py` says what a token needs for
-a command or query.
+`queries.py` maps each query to its handler. `access/permissions.py` defines the permissions that
+commands and queries require.
 """

@@ -1,7 +1,7 @@
-"""The table of commands: what applies one, what a token needs for it, and whether it frees space.
+"""The command table: each command's handler, its required permissions, and whether it frees space.
 
-A command's fields and its feature level are declared in `coordd/messages/`, because agents need
-them too. `messages/summary.py` lists the fields that no log or page may show.
+A command's fields and feature level are declared in `coordd/messages/`, because agents need them
+too. `messages/summary.py` lists the fields that must not appear in logs or the web UI.
 """
 
 from collections.abc import Callable
@@ -36,7 +36,8 @@ Result: TypeAlias = CommandResult | Transacted | KvOutcome
 
 
 class Kind(NamedTuple):
-    """A row of the table. A command's result must not tell what the sender may not know."""
+    """An entry of the command table. A command's result must not reveal anything the sender may not
+    read."""
 
     command: type[msgspec.Struct]
     apply: Callable[..., Result]
@@ -44,7 +45,8 @@ class Kind(NamedTuple):
     before anything was changed."""
     needs: Needs
     frees_space: bool = False
-    """Whether the command is small and removes something. A full disk has a reserve for these."""
+    """Whether the command is small and deletes something. Disk space is reserved for such
+    commands."""
 
 
 def _needed(rows: Rows, command: Command) -> Permissions:
@@ -68,7 +70,7 @@ _ROWS = (
     Kind(lock.AcquireLocks, locks.acquire_several, permissions.locks_in_session),
     Kind(lock.ReleaseLocks, locks.release_several, permissions.locks_in_session, frees_space=True),
     Kind(lock.ForceLockRelease, forced_release.apply, OPERATOR_WRITE, frees_space=True),
-    Kind(c.RegisterClient, Clients.register, permissions.REGISTER, frees_space=True),  # to remove something once only
+    Kind(c.RegisterClient, Clients.register, permissions.REGISTER, frees_space=True),  # deduplicated deletes need it
     Kind(c.ExpireClients, Clients.expire, INTERNAL, frees_space=True),
     Kind(keyspace.KvChange, etcd_operations.change, permissions.key_change),  # frees space if it only deletes
     Kind(keyspace.SetHistory, mvcc.configure, permissions.set_history, frees_space=True),
@@ -89,7 +91,7 @@ _ROWS = (
     Kind(archive.RestoreRows, restore.add, ACL_WRITE),
     Kind(archive.FinishRestore, restore.finish, ACL_WRITE),
     Kind(archive.ClearRestore, restore.clear, ACL_WRITE, frees_space=True),
-    Kind(c.AclBootstrap, acl.start, nothing),  # refused if done again, with a better reason than a missing right
+    Kind(c.AclBootstrap, acl.start, nothing),  # a repeat is refused with a clearer error than a denial
     Kind(c.AclPutPolicy, acl.put_policy, ACL_WRITE),
     Kind(c.AclDeletePolicy, acl.delete_policy, ACL_WRITE, frees_space=True),
     Kind(c.AclPutToken, acl.put_token, ACL_WRITE),
@@ -101,7 +103,7 @@ _ROWS = (
     Kind(access.AclSetRole, roles.set_role, ACL_WRITE),
     Kind(access.AclRemoveRole, roles.remove_role, ACL_WRITE, frees_space=True),
     Kind(access.AclSetToken, acl.set_token, ACL_WRITE),
-    Kind(access.AclEnrol, enrolment.enrol, nothing),  # it is judged when it is applied: only a join token makes one
+    Kind(access.AclEnrol, enrolment.enrol, nothing),  # authorized at apply time, by its join token
     Kind(access.AclExpireTokens, acl.expire_tokens, INTERNAL, frees_space=True),
     Kind(access.AclSetMethod, roles.set_method, ACL_WRITE),
     Kind(access.AclRemoveMethod, roles.remove_method, ACL_WRITE, frees_space=True),
@@ -125,7 +127,7 @@ _ROWS = (
 )
 _KINDS = {kind.command: kind for kind in _ROWS}
 _OF_ONE_TERM = frozenset(kind.command for kind in _ROWS if "term" in kind.command.__struct_fields__)
-"""Commands of a leader. They have no effect in another term than his."""
+"""Leader-only commands, which have no effect outside the term that they name."""
 invariant(set(_KINDS) == set(get_args(Command)), "every kind of command has a row")
 
 NEEDS: dict[type, Needs] = {kind.command: kind.needs for kind in _ROWS} | {
@@ -146,7 +148,7 @@ class Commands:
     def __init__(self, rows: Rows, clients: Clients) -> None:
         self._rows = rows
         self._apply = {kind.command: kind.apply for kind in _ROWS}
-        for kind in (c.RegisterClient, c.ExpireClients):  # `clients` has in memory what came of their writes
+        for kind in (c.RegisterClient, c.ExpireClients):  # `clients` caches the results of their writes
             self._apply[kind] = partial(self._apply[kind], clients)
         self._apply[c.Transaction] = partial(transactions.apply, run=self._part)
 
@@ -158,8 +160,9 @@ class Commands:
         return self._apply[type(command)](self._rows, command)
 
     def refusal(self, command: Command, date: int) -> Refused | None:
-        """Return the error of a command that needs no permission, if it is sure to be refused. Such
-        a command must not get into the log, which strangers could fill."""
+        """Return the error of a command that requires no permission, if it is certain to be
+        refused. Such commands are kept out of the log, which unauthenticated clients could
+        otherwise fill."""
         try:
             if isinstance(command, c.AclBootstrap | access.AclStart):
                 acl.require_startable(self._rows, command)
@@ -174,4 +177,4 @@ class Commands:
     def _part(self, command: Command) -> CommandResult:
         result = self.run(command)
         invariant(not isinstance(result, Transacted | KvOutcome), "a transaction stands in another one")
-        return result  # type: ignore[return-value]  # as just demanded
+        return result  # type: ignore[return-value]  # checked above

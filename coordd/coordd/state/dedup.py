@@ -1,12 +1,12 @@
-"""Numbered writes: each takes effect once, however often it is sent.
+"""Write deduplication (Raft thesis, 6.3): a write takes effect once, however often it is retried.
 
-A client registers, and then numbers its writes 1, 2, 3 … If write 3 arrives again, it is not
-applied: the client gets the result of the first time. With each write the client says which is the
-lowest number that it still waits for, and older results are forgotten.
+A client registers, then gives its writes the sequence numbers 1, 2, 3 … A duplicate is not applied;
+it gets the stored result. Each write also carries the lowest sequence number still outstanding, and
+older results are discarded.
 
 A client is identified by the id that it chose, or by the index of its registration. Results are
-kept in memory during a batch, so `flush` must be called before the batch is committed. Their number
-and length are limited, so that a client's row stays below 1 MiB.
+buffered in memory, so call `flush` before committing a batch. Their number and size are limited to
+keep a client's row below 1 MiB.
 """
 
 from collections.abc import Iterator
@@ -37,7 +37,7 @@ class _Client:
         self.replies = _decode(row.replies)
 
     def forget_acknowledged(self) -> None:
-        """Forget results that the client no longer waits for, before they are counted or stored."""
+        """Discard acknowledged results. Call this before counting or storing the results."""
         self.replies = {number: reply for number, reply in self.replies.items() if number >= self.lowest}
 
 
@@ -55,8 +55,8 @@ class Clients:
         return self._rows.clients.count, self._rows.limits.clients
 
     def known_result(self, header: CommandHeader) -> CommandResult | None:
-        """Return the result of a write that must not be applied, because it was applied before or
-        is refused. Returns None if the write is new: apply it, then call `record`."""
+        """Return the result of a duplicate or invalid write, which must not be applied. Return None
+        if the write is new: apply it, then call `record`."""
         index = self._rows.index
         number = header.number
         client = self._open.get(header.client) or self._client(header.client)

@@ -1,1 +1,1 @@
-"""Tokens, policies and roles, and what each request needs."""
+"""Tokens, policies, roles, and the permissions that each request requires."""

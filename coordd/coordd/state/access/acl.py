@@ -1,8 +1,8 @@
-"""Policies, tokens, and the bootstrap of ACLs.
+"""Policies, tokens, and ACL bootstrap.
 
-Before ACLs are enabled, everything is allowed. `AclBootstrap` and `AclStart` make the first
-management token, once, and the last one can't be deleted. The rights of the token with the accessor
-"anonymous" apply to everyone who shows no secret. Tokens refer to policies by name.
+Until ACLs are enabled, everything is allowed. `AclBootstrap` and `AclStart` create the first
+management token, once; the last management token can't be deleted. Requests without a secret get
+the permissions of the token with the accessor "anonymous". Tokens refer to policies by name.
 """
 
 from collections.abc import Iterable, Set
@@ -63,7 +63,7 @@ def start(rows: Rows, command: AclBootstrap | acl.AclStart) -> Done:
     settings = rows.acl_settings.get(_SETTINGS)
     if settings is not None:
         rows.acl_settings.put(settings._replace(started=rows.index))
-    elif rows.acl_enabled:  # started anew, by an operator on a server's host
+    elif rows.acl_enabled:  # an operator bootstraps again, from a server's host
         rows.acl_settings.put(AclSettingsRow(_SETTINGS, "deny", rows.index))
     rows.acl_enabled = rows.acl_enabled or rows.index
     rows.touch("acl")
@@ -97,13 +97,14 @@ def configure(rows: Rows, command: acl.AclConfigure) -> Done:
 
 
 def password_salt(rows: Rows) -> str:
-    """Return the salt of the passwords of etcd's users. "" stands for the id of this cluster."""
+    """Return the salt for the passwords of etcd users. "" means the id of this cluster."""
     row = rows.password_salts.get(_ETCD_USERS)
     return row.salt if row is not None else ""
 
 
 def keep_password_salt(table: Table[PasswordSaltRow], cluster: str) -> None:
-    """Store the id of the cluster where the passwords of etcd's users were made, if none is stored."""
+    """Store the id of the cluster where the etcd passwords were created, unless one is already
+    stored."""
     if table.get(_ETCD_USERS) is None:
         table.put(PasswordSaltRow(_ETCD_USERS, cluster))
 
@@ -216,8 +217,8 @@ def _relink(rows: Rows, name: str, new: str) -> None:
 
 
 def links_column(rows: Rows, links: Iterable[str]) -> str:
-    """Return the column for a list of policies or roles, without duplicates. They keep their order;
-    up to feature level 2 they are sorted."""
+    """Encode a list of policies or roles as a column, without duplicates. Order is preserved,
+    except that the list is sorted up to feature level 2."""
     return to_json(list(dict.fromkeys(links)) if rows.feature_level > 2 else sorted(set(links)))
 
 
@@ -229,8 +230,8 @@ def identity_columns(grants: acl.Grants) -> tuple[str, str, str]:
 
 
 def put_token(rows: Rows, command: AclPutToken) -> Done:
-    """Create or replace a token, by the command of feature level 1. Fields that level 2 has added
-    stay as they are."""
+    """Create or replace a token with the feature level 1 command. Fields added in level 2 are
+    unchanged."""
     check_name("accessor", command.accessor, strict=True)
     check_text("description", command.description, 1024)
     _check_policies(rows, command.policies)
@@ -300,8 +301,8 @@ def expire_tokens(rows: Rows, command: acl.AclExpireTokens) -> Done:
 
 def next_expiry(rows: Rows, maximum: int = 0) -> list[tuple[int, str, int]]:
     """Return the next tokens to expire: time, accessor and create index of each."""
-    found = rows.token_details.select("WHERE expires > 0 ORDER BY expires, accessor LIMIT ?", (maximum,))
-    return [(row.expires, row.accessor, rows.tokens.need(row.accessor).create_index) for row in found]
+    expiring = rows.token_details.select("WHERE expires > 0 ORDER BY expires, accessor LIMIT ?", (maximum,))
+    return [(row.expires, row.accessor, rows.tokens.need(row.accessor).create_index) for row in expiring]
 
 
 def check_grants(rows: Rows, grants: acl.Grants) -> None:
@@ -312,16 +313,19 @@ def check_grants(rows: Rows, grants: acl.Grants) -> None:
         check_name("service name of an identity", service.service)
     for node in grants.nodes:
         check_name("node name of an identity", node.node)
-    for one in grants.templates:
-        if (template := TEMPLATES.get(one.template)) is None:
-            raise Refused("invalid", f"there is no templated policy {one.template[:64]!a}")
+    for templated in grants.templates:
+        if (template := TEMPLATES.get(templated.template)) is None:
+            raise Refused("invalid", f"there is no templated policy {templated.template[:64]!a}")
         if template.named:
-            check_name("name of a templated policy", one.name)
+            check_name("name of a templated policy", templated.name)
 
 
 def check_offer(rows: Rows, accessor: str, rules: str) -> None:
-    """Raises: Refused if no new token can have this accessor, with a new policy of the same id and
-    these rules. Who makes an offer may not be allowed to change policies."""
+    """Validate a token offer, whose creator may lack permission to change policies.
+
+    Raises: Refused if a new token can't have this accessor and a new policy with the same id and
+    these rules.
+    """
     check_name("accessor", accessor, strict=True)
     ids = (policy_id(rows, str(name)) for name in rows.policies.column("name", "ORDER BY name"))
     if not accessor_is_free(rows, accessor) or accessor in ids:
@@ -330,8 +334,8 @@ def check_offer(rows: Rows, accessor: str, rules: str) -> None:
 
 
 def accessor_is_free(rows: Rows, accessor: str) -> bool:
-    """Return whether a new token with this accessor starts without any rights: no other token, no
-    session of a deleted one, and no joined datacenter may have it."""
+    """Return whether a new token with this accessor would inherit no permissions: the accessor must
+    not be in use by another token, a deleted token's session, or a joined datacenter."""
     if accessor in (ANONYMOUS, ANONYMOUS_ID) or rows.tokens.get(accessor) is not None:
         return False
     if accessor in rows.datacenter_tokens.column("accessor", ""):
@@ -393,7 +397,7 @@ def _check_secret(rows: Rows, accessor: str, secret_hash: bytes) -> None:
 
 
 def require_management_beside(rows: Rows, tokens: Set[str]) -> None:
-    """Raises: Refused if the last management tokens are among these."""
+    """Raises: Refused if `tokens` includes all remaining management tokens."""
     managing = set(map(str, rows.tokens.column("accessor", "WHERE management = 1")))
     if rows.acl_enabled and managing and managing <= tokens:
         raise Refused("conflict", "this is the last management token; create another one first")

@@ -1,4 +1,4 @@
-"""Computes the rights of a token from its policies, the policies of its roles, and its identities."""
+"""Resolves a token to its permissions: its policies, its roles' policies, and its identities."""
 
 from collections.abc import Iterable
 from hashlib import sha256
@@ -18,7 +18,8 @@ from coordd.state.rows import Rows, from_json
 
 _CACHED_TOKENS = 1_024
 OF_GROUPS = Authorizer(accessor=GROUP)
-"""What the servers of a group may do here: `permissions.Moving` says what."""
+"""Authorizer for the servers of a Raft group. It is granted only `permissions.Moving`
+permissions."""
 _services = msgspec.json.Decoder(tuple[ServiceIdentity, ...]).decode
 _nodes = msgspec.json.Decoder(tuple[NodeIdentity, ...]).decode
 _templates = msgspec.json.Decoder(tuple[TemplatedPolicy, ...]).decode
@@ -46,11 +47,11 @@ def sources_of(rows: Rows, token: TokenRow) -> tuple[Source, ...]:
     for role_id in from_json(details.roles) if details is not None else ():
         if (role := rows.roles.get(role_id)) is not None:
             granted.append((f" of role {role.name}", grants_of(role.policies, role)))
-    found = []
+    sources = []
     for of_role, grants in granted:
-        found += [Source(f"policy {name}{of_role}", name, _policy_rules(rows, name)) for name in grants.policies]
-        found += [Source(f"{what}{of_role}", "", rules) for what, rules in identity_rules(grants)]
-    return tuple(found)
+        sources += [Source(f"policy {name}{of_role}", name, _policy_rules(rows, name)) for name in grants.policies]
+        sources += [Source(f"{what}{of_role}", "", rules) for what, rules in identity_rules(grants)]
+    return tuple(sources)
 
 
 def permissions_of(rows: Rows, token: TokenRow | None) -> Permissions:
@@ -59,7 +60,7 @@ def permissions_of(rows: Rows, token: TokenRow | None) -> Permissions:
     if token is None:
         return Permissions(False, (), default)
     sources = sources_of(rows, token)
-    of_policies = {one.policy: one.rules for one in sources if one.policy and one.rules}
+    of_policies = {source.policy: source.rules for source in sources if source.policy and source.rules}
     policies = tuple(sorted(of_policies))
     strings = [of_policies[name] for name in policies] + [one.rules for one in sources if not one.policy]
     management = bool(token.management) or is_management(rows, sources)
@@ -67,9 +68,9 @@ def permissions_of(rows: Rows, token: TokenRow | None) -> Permissions:
 
 
 def is_management(rows: Rows, sources: Iterable[Source]) -> bool:
-    """Return whether the built-in policy `global-management` is among the sources. At feature level
-    1 somebody may have stored another policy under that name, which has no such effect."""
-    named = any(one.policy == GLOBAL_MANAGEMENT for one in sources)
+    """Return whether the sources include the built-in policy `global-management`. A user-defined
+    policy of that name, which feature level 1 allowed, does not count."""
+    named = any(source.policy == GLOBAL_MANAGEMENT for source in sources)
     return named and rows.policies.get(GLOBAL_MANAGEMENT) is None
 
 
@@ -77,8 +78,8 @@ def _policy_rules(rows: Rows, name: str) -> str:
     """Return the rules of a policy, or "" if it does not exist or apply in this datacenter."""
     row = rows.policies.get(name)
     if row is None:
-        found = builtin(name)
-        return found.rules if found is not None else ""
+        built_in = builtin(name)
+        return built_in.rules if built_in is not None else ""
     details = rows.policy_details.get(name)
     if details is None:
         return with_acl_read(row.rules)
@@ -92,7 +93,7 @@ def has_expired(rows: Rows, accessor: str, date: int) -> bool:
 
 
 class Authorizers:
-    """A limited cache of authorizers by secret, to be cleared when a policy or token changes."""
+    """A bounded cache of authorizers by secret. Clear it whenever a policy or token changes."""
 
     def __init__(self, rows: Rows) -> None:
         self._rows = rows
@@ -115,8 +116,8 @@ class Authorizers:
         return known
 
     def of_accessor(self, accessor: str, date: int = 0) -> Authorizer:
-        """Return the authorizer of the token whose rights a prepared query lends. It denies
-        everything if the token was deleted, or has expired at `date`."""
+        """Return the authorizer of the token that a prepared query runs with. It denies everything
+        if the token was deleted or has expired by `date`."""
         token = None if has_expired(self._rows, accessor, date) else self._rows.tokens.get(accessor)
         known = self._of_hash(token.secret_sha256) if token is not None else None
         return known[1] if known is not None else DENY_ALL

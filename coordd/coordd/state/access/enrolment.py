@@ -1,8 +1,8 @@
-"""Creates the tokens of new agents, which show a join token.
+"""Issues tokens to new agents that present a join token.
 
-Each token is for the name of a new node. The name of a known node is only given to whoever proves
-to be that node: the same agent, by the id of the run that owns the node, or the same host, if its
-agent is dead. A join token alone is never sufficient for that.
+Each token is for a new node name. To claim the name of a known node, an agent must prove that it is
+that node: either the same agent (by the run id that owns the node), or the same host if the
+previous agent is dead. A join token alone is never sufficient.
 """
 
 from coordd.access.builtin import AGENT, JOIN, JOIN_ONCE
@@ -19,7 +19,7 @@ from coordd.state.services.health import node_is_dead
 from coordd.state.topics import fold
 
 _PROOFS = 9
-"""The feature level from which on a host can prove that it is the same one."""
+"""The first feature level at which an agent can prove that it runs on the same host."""
 _MAX_PROOFS = 20
 _MAX_NAMED = 3
 
@@ -65,19 +65,21 @@ def require_join_token(rows: Rows, command: AclEnrol) -> TokenDetailsRow:
 
 
 def _is_proved(rows: Rows, command: AclEnrol) -> bool:
-    """Return whether the sender proves to be the node that has this name. Raises: Refused if it is
-    on the same host, but that node's agent is not dead."""
+    """Return whether the sender proves that it is the named node.
+
+    Raises: Refused if the sender is on the same host but the node's agent is not dead.
+    """
     if len(command.proofs) > _MAX_PROOFS:
         raise Refused("invalid", f"an agent has at most {_MAX_PROOFS} proofs")
-    found = rows.nodes.select("WHERE node = ? COLLATE NOCASE", (command.node,))
-    if not found:
+    nodes = rows.nodes.select("WHERE node = ? COLLATE NOCASE", (command.node,))
+    if not nodes:
         return False
-    node = found[0].node
+    node = nodes[0].node
     owner = rows.node_runs.get(node)
     if owner is not None and owner.run in command.proofs:
         return True
     marks = str(extension_fields.values_of(rows, node, "node", "").get(FIELD, "")).split()
-    if not any(mark_of(one) in marks for one in command.proofs):
+    if not any(mark_of(proof) in marks for proof in command.proofs):
         return False
     if not node_is_dead(rows, node):
         raise Refused(
@@ -93,17 +95,20 @@ def _delete_tokens(rows: Rows, node: str) -> None:
 
 
 def _details_for(rows: Rows, node: str, method: str) -> list[TokenDetailsRow]:
-    """Return the tokens with an identity for this node, made by this method or by any for ""."""
+    """Return the tokens that have an identity for this node and were created by `method` (""
+    matches any)."""
     # There may be many tokens, so only those are read whose identities contain the name.
     tail, name = "WHERE ? IN ('', method) AND instr(lower(nodes), ?) > 0 ORDER BY accessor", f'"{fold(node)}"'
-    found = rows.token_details.select(tail, (method, name))
-    return [row for row in found if any(fold(one.node) == fold(node) for one in grants_of("[]", row).nodes)]
+    candidates = rows.token_details.select(tail, (method, name))
+    return [
+        row for row in candidates if any(fold(identity.node) == fold(node) for identity in grants_of("[]", row).nodes)
+    ]
 
 
 def _require_free(rows: Rows, node: str) -> None:
-    """Raises: Refused if the name of the node is taken: a join token must not speak for any host.
-    Below level 4 the name of a dead node is free, and one that only stands in tokens made by hand.
-    """
+    """Raises: Refused if the node name is taken, because a join token must not impersonate an
+    existing host. Below level 4 a name is also free if its node is dead or it appears only in
+    manually created tokens."""
     level_4 = rows.feature_level >= 4
     holders = _details_for(rows, node, "" if level_4 else AGENT)
     known = rows.nodes.select("WHERE node = ? COLLATE NOCASE", (node,))
@@ -121,8 +126,8 @@ def _require_free(rows: Rows, node: str) -> None:
 
 
 def _explain(node: str, holders: list[TokenDetailsRow], is_known: bool, is_dead: bool) -> str:
-    """Return why a name is not given to an agent without proof, and all that makes it free."""
-    remedies = [f"`coordctl acl token delete {one.accessor}`" for one in holders[:_MAX_NAMED]]
+    """Return the refusal text for an agent without proof, with the commands that free the name."""
+    remedies = [f"`coordctl acl token delete {holder.accessor}`" for holder in holders[:_MAX_NAMED]]
     remedies += [f"`coordctl nodes deregister {node}`"] if is_known else []
     state = "is taken, and its agent lives" if is_known and not is_dead else "is taken"
     first = "deregister it first" if is_known else "delete its token first"

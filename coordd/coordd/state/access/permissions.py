@@ -1,6 +1,7 @@
-"""The permissions that requests need (`commands.py`, `queries.py`). A token must have all of them.
+"""The permissions that each request requires (`commands.py`, `queries.py`). A token must have all
+of them.
 
-Some depend on what is registered under an id. So they must be computed from the applied state, just
+Some depend on what is registered under an id, so they must be computed from the applied state just
 before the command is proposed.
 """
 
@@ -52,8 +53,9 @@ class Permission(NamedTuple):
 
 
 class _Found(Permission):
-    """A permission for a thing that the state names, and not the caller. Who may not read it gets
-    an error about `told`, which is what he has named."""
+    """A permission on an object whose name comes from the state, not from the request. If the
+    caller may not read the object, the error mentions only the resource and name that the caller
+    supplied."""
 
     told: tuple[str, str]
 
@@ -63,16 +65,16 @@ class _Found(Permission):
 
 
 class Moving(Permission):
-    """A permission that it takes to move keys. So a cluster on the same servers has it too."""
+    """A permission required to move keys, which Raft groups on the same servers also have."""
 
     def granted(self, authorizer: Authorizer) -> bool:
         return authorizer.accessor == GROUP or super().granted(authorizer)
 
 
 def _found(permission: Permission, resource: str, name: str) -> Permission:
-    found = _Found(*permission)
-    found.told = resource, name
-    return found
+    indirect = _Found(*permission)
+    indirect.told = resource, name
+    return indirect
 
 
 Permissions: TypeAlias = tuple[Permission, ...]
@@ -100,18 +102,19 @@ INTERNAL = _always("internal", "", "write")
 """For commands that only a leader proposes. No token has this permission."""
 SOME_READ = _always("anything", "", "read")
 SOME_WRITE = _always("anything", "", "write")
-"""For requests that take room in the state or the log. A token that may write nothing has no use
-for them."""
+"""For requests that use space in the state or the log, which a read-only token has no reason to
+send."""
 REGISTER = Always(Moving("anything", "", "write"))
 ACL_READ = _always("acl", "", "read")
 ACL_WRITE = _always("acl", "", "write")
-"""Who can create tokens can give himself every right. This is what a management token is."""
+"""Equivalent to a management token: a caller that can create tokens can grant itself any
+permission."""
 OPERATOR_READ = _always("operator", "", "read")
 OPERATOR_WRITE = _always("operator", "", "write")
 
 
 def _to(access: Access, resource: str, field: str, *, prefix: bool = False) -> Needs:
-    """Return the needs of requests that concern what one of their fields names, or begins with."""
+    """Build a `Needs` function for requests whose `field` holds the resource name or prefix."""
     return lambda rows, item: (Permission(resource, getattr(item, field), access, prefix),)
 
 
@@ -125,7 +128,8 @@ own_node_write = _to("write", "node", "node")
 
 
 def token_delete(rows: Rows, item: command.AclDeleteToken) -> Permissions:
-    """Return what it takes to delete a token. One made by a login may delete itself, to log out."""
+    """Return the permissions to delete a token. A token created by a login may delete itself, to
+    log out."""
     details = rows.token_details.get(item.accessor)
     if details is not None and rows.auth_methods.get(details.method) is not None:
         return (Permission("token", item.accessor, "write"),)
@@ -133,29 +137,29 @@ def token_delete(rows: Rows, item: command.AclDeleteToken) -> Permissions:
 
 
 def key_operation(rows: Rows, item: keyspace.KvChange | keyspace.KvRead) -> Permissions:
-    """Return what both branches of a transaction need, and read access for previous values. Only
-    the creator of a lease may attach keys to it: others could fill it, or hold locks in its name.
-    """
+    """Return the permissions for both branches of a transaction, plus read access for previous
+    values. Only the creator of a lease may attach keys to it; otherwise others could fill it or
+    hold locks in its name."""
     needed = set[Permission]()
-    for one in keyspace.parts(item.operation):
-        if type(one) is keyspace.Put:
-            needed.add(Permission("key", one.key, "write"))
-            if one.lease:
-                needed.update(_owned(rows, one.lease))
-            if one.previous:
-                needed.add(Permission("key", one.key, "read"))
+    for operation in keyspace.parts(item.operation):
+        if type(operation) is keyspace.Put:
+            needed.add(Permission("key", operation.key, "write"))
+            if operation.lease:
+                needed.update(_owned(rows, operation.lease))
+            if operation.previous:
+                needed.add(Permission("key", operation.key, "read"))
             continue
-        if type(one) is keyspace.DeleteRange:
-            needed.add(_of_range(rows, one.key, one.end, "write"))
-            if not one.previous:
+        if type(operation) is keyspace.DeleteRange:
+            needed.add(_of_range(rows, operation.key, operation.end, "write"))
+            if not operation.previous:
                 continue
-        needed.add(_of_range(rows, one.key, one.end, "read"))
+        needed.add(_of_range(rows, operation.key, operation.end, "read"))
     return tuple(sorted(needed))
 
 
 def key_change(rows: Rows, item: keyspace.KvChange) -> Permissions:
-    """Return what the operation needs. An operation that changes nothing needs some write access,
-    because it takes room in the log."""
+    """Return the permissions for the operation. Even a read-only operation requires some write
+    access, because it uses space in the log."""
     only_reads = etcd_operations.only_reads(item.operation)
     return (*key_operation(rows, item), *(SOME_WRITE(rows, item) if only_reads else ()))
 
@@ -172,7 +176,7 @@ def _of_range(rows: Rows, key: str, end: str | None, access: Access) -> Permissi
     kind, name = topic_of_range(key, end)
     if kind != KV_PREFIX:
         return Permission("key", name, access)
-    in_order = rows.feature_level >= 7 or (key + (end or "")).isascii()  # below level 7 the range is one of texts
+    in_order = rows.feature_level >= 7 or (key + (end or "")).isascii()  # below level 7, ranges compare as strings
     return Permission("key", name, access, prefix=True, within=(key, end or "") if in_order else EVERYTHING)
 
 
@@ -181,9 +185,9 @@ def set_history(rows: Rows, item: keyspace.SetHistory) -> Permissions:
 
 
 def register(rows: Rows, item: command.Register) -> Permissions:
-    """Return write access to the node if its record changes, to each service by its new and its old
-    name, and to what each check belongs to. A proxy needs write access to its destination too,
-    whose clients are led to the proxy."""
+    """Require write access to the node if its record changes, to each service by its old and new
+    name, and to the owner of each check. A proxy also requires write access to its destination,
+    whose clients are routed to the proxy."""
     of_node = Permission("node", item.node, "write")  # a denial with the stored spelling would reveal the node
     item = as_registered(rows, item)
     needed: set[Permission] = set()
@@ -198,7 +202,9 @@ def register(rows: Rows, item: command.Register) -> Permissions:
         names[service.id] = service.name
         needed.add(Permission("service", service.name, "write"))
         needed.update(_service(rows, item.node, service.id))
-    needed.update(Permission("service", one.mesh_for, "write") for one in item.service_details if one.mesh_for)
+    needed.update(
+        Permission("service", details.mesh_for, "write") for details in item.service_details if details.mesh_for
+    )
     for check in item.checks:
         needed.update(_check(rows, item.node, check.id))
         if check.service_id in names:
@@ -215,7 +221,7 @@ def nodes_write(rows: Rows, item: command.UpdateCoordinates) -> Permissions:
 
 
 def deregister(rows: Rows, item: command.Deregister) -> Permissions:
-    """Return write access to what is removed. Write access to its node is sufficient too."""
+    """Require write access to the removed object, or to its node."""
     absent = Permission("node", item.node, "write")
     item = as_registered(rows, item)
     if item.service_id:
@@ -224,7 +230,7 @@ def deregister(rows: Rows, item: command.Deregister) -> Permissions:
         owner = _check(rows, item.node, item.check_id)
     else:
         owner = ()
-    return tuple(_found(one._replace(node=item.node), "node", absent.name) for one in owner) or (absent,)
+    return tuple(_found(permission._replace(node=item.node), "node", absent.name) for permission in owner) or (absent,)
 
 
 def _service(rows: Rows, node: str, service_id: str) -> Permissions:
@@ -234,17 +240,19 @@ def _service(rows: Rows, node: str, service_id: str) -> Permissions:
 
 
 def _check(rows: Rows, node: str, check_id: str) -> Permissions:
-    """Return write access to what the registered check belongs to, or () if there is no such check."""
+    """Require write access to the check's service or node. Return () if there is no such check."""
     row = rows.checks.get(node, check_id)
     if row is None:
         return ()
     owner = _service(rows, node, row.service_id)
-    return tuple(_found(one, "service", check_id) for one in owner) or (Permission("node", node, "write"),)
+    return tuple(_found(permission, "service", check_id) for permission in owner) or (
+        Permission("node", node, "write"),
+    )
 
 
 def session_destroy(rows: Rows, item: command.DestroySession) -> Permissions:
-    """Return what it takes to end a session. One on a node follows Consul's rule. Others, such as
-    that of a lock, belong to the token that created them."""
+    """Return the permissions to destroy a session. A session on a node follows Consul's rule. Other
+    sessions, such as a lock's, belong to the token that created them."""
     session = rows.sessions.get(item.id)
     if session is None:
         return ()
@@ -254,15 +262,15 @@ def session_destroy(rows: Rows, item: command.DestroySession) -> Permissions:
 
 
 def _owned(rows: Rows, session: str) -> Permissions:
-    """Return what it takes to use a session without a node. One from a time without access control
-    needs write access to everything that it holds, as a lease in etcd does."""
+    """Return the permissions to use a session that has no node. A session created while ACLs were
+    disabled requires write access to everything it holds, like an etcd lease."""
     if (owner := rows.session_owners.get(session)) is not None:
         return (Permission("token", owner.accessor, "write"),)
     row = rows.sessions.get(session) if session and rows.acl_enabled else None
     if row is None or row.node:
         return ()
     keys = set(rows.kv.column("key", "WHERE session <> '' AND session = ?", (session,)))
-    locks = {one.name for one in lock_holders.of_session(rows, session)}
+    locks = {holder.name for holder in lock_holders.of_session(rows, session)}
     locks |= set(map(str, rows.lock_waiters.column("name", "WHERE session = ?", (session,))))
     held = [("lock", name) for name in locks]
     held += [("key", str(key)) for key in keys - {name + LOCK_KEY for name in locks}]
@@ -270,22 +278,22 @@ def _owned(rows: Rows, session: str) -> Permissions:
 
 
 def lock_in_session(rows: Rows, item: command.LockAcquire | command.LockCancel) -> Permissions:
-    """Return write access to the lock, and what it takes to use the session. Nobody may take, give
-    up or wait for a lock in the name of another token's session."""
+    """Require write access to the lock and permission to use the session. A token may not acquire,
+    release or wait for a lock with another token's session."""
     return (Permission("lock", item.name, "write"), *_owned(rows, item.session))
 
 
 def locks_in_session(rows: Rows, item: lock.AcquireLocks | lock.ReleaseLocks) -> Permissions:
-    names = item.names if isinstance(item, lock.ReleaseLocks) else [one.name for one in item.locks]
+    names = item.names if isinstance(item, lock.ReleaseLocks) else [wanted.name for wanted in item.locks]
     needed = tuple(Permission("lock", name, "write") for name in names) or SOME_WRITE(rows, item)
     return needed + _owned(rows, item.session)
 
 
 def transaction(rows: Rows, item: command.Transaction, of_change: Needs) -> Permissions:
-    """Return everything that the steps need. What they return is filtered as lists are."""
+    """Return the permissions for all steps. Their results are filtered like any listing."""
     needed = {needed for step in _judged(item.steps) for needed in of_step(rows, step, of_change)}
     if not needed or all(step.change is None for step in item.steps):
-        needed.update(SOME_WRITE(rows, item))  # it changes nothing, and yet takes room in the log
+        needed.update(SOME_WRITE(rows, item))  # read-only, but it still uses space in the log
     return tuple(sorted(needed))
 
 
@@ -294,14 +302,15 @@ def of_step(rows: Rows, step: command.Step, of_change: Needs) -> Permissions:
 
 
 def _judged(steps: Iterable[command.Step]) -> Iterator[command.Step]:
-    """Yield the steps of a transaction in the form in which their permissions are computed.
+    """Yield the steps of a transaction, rewritten for computing their permissions.
 
-    If an earlier step registers the service of a check, the step with the check gets that service
-    too. Otherwise the check would count as one of the node. If a step in between removes the
-    service, the check is refused when it is applied.
+    If an earlier step registers a check's service, that service is added to the check's step.
+    Otherwise the check would count as a node check. If a step in between removes the service, the
+    check is refused at apply time.
 
-    A condition is left out if a change reveals as much and is judged itself: one on a service or
-    check that the transaction changes, and one that demands what something is registered for.
+    A condition is dropped if a change reveals the same information and is itself authorized: a
+    condition on a service or check that the transaction changes, or one that only requires the
+    owner of a registration to exist.
     """
     steps = tuple(steps)
     changed = {thing for step in steps for thing in _things(step.change)}
@@ -314,7 +323,7 @@ def _judged(steps: Iterable[command.Step]) -> Iterator[command.Step]:
             if thing in changed or (expect.exists and expect.index is None and thing in registered_for):
                 step = msgspec.structs.replace(step, expect=None)
         if isinstance(change, command.Register):
-            owners = {check.service_id for check in change.checks} - {one.id for one in change.services}
+            owners = {check.service_id for check in change.checks} - {service.id for service in change.services}
             earlier = [services[change.node, one] for one in sorted(owners) if (change.node, one) in services]
             services.update({(change.node, one.id): one for one in change.services})
             if earlier:
@@ -327,7 +336,7 @@ def _judged(steps: Iterable[command.Step]) -> Iterator[command.Step]:
 def _things(change: Command | None) -> Iterator[tuple[str, str, str]]:
     """Yield the services and checks that a step changes: kind, node and id."""
     if isinstance(change, command.Register):
-        yield from (("service", change.node, one.id) for one in change.services)
+        yield from (("service", change.node, definition.id) for definition in change.services)
         yield from (("check", change.node, one.id) for one in change.checks)
     elif isinstance(change, command.Deregister) and (change.service_id or change.check_id):
         yield "service" if change.service_id else "check", change.node, change.service_id or change.check_id
@@ -337,13 +346,13 @@ def _owners(change: Command | None) -> Iterator[tuple[str, str, str]]:
     """Yield the nodes and services that must exist for a registration, in the same form."""
     if isinstance(change, command.Register):
         yield "node", change.node, ""
-        yield from (("service", change.node, one.service_id) for one in change.checks if one.service_id)
+        yield from (("service", change.node, check.service_id) for check in change.checks if check.service_id)
 
 
 def required_to_read(rows: Rows, step: command.Step) -> Permissions:
-    """Return what a step needs in a transaction that changes nothing. There, a service that the
+    """Return the permissions for a step of a read-only transaction, in which a service that the
     token may not see counts as missing."""
-    return tuple(one for one in _expect(rows, step.expect) if not isinstance(one, _Found))
+    return tuple(permission for permission in _expect(rows, step.expect) if not isinstance(permission, _Found))
 
 
 def refused_steps(
@@ -353,15 +362,16 @@ def refused_steps(
     refused = []
     for number, step in enumerate(_judged(steps)):
         try:
-            for one in needed(step):
-                one.require(authorizer)
+            for permission in needed(step):
+                permission.require(authorizer)
         except DeniedError as error:
             refused.append(query.StepError(number, "denied", error.text))
     return tuple(refused)
 
 
 def _expect(rows: Rows, expect: command.Expect | None) -> Permissions:
-    """Return what a condition needs. Whether it holds reveals something about the thing."""
+    """Return the permissions for a condition, whose outcome reveals information about its
+    object."""
     if expect is None:
         return ()
     if expect.thing == "key":
@@ -376,13 +386,17 @@ def _expect(rows: Rows, expect: command.Expect | None) -> Permissions:
             return (Permission("node", "", "read", prefix=True),)
     owner = _service if expect.thing == "service" else _check
     owners = owner(rows, node, expect.id)
-    found = (_found(one._replace(access="read"), "service", expect.id) for one in owners)
-    return (named, *found)
+    indirect = (_found(permission._replace(access="read"), "service", expect.id) for permission in owners)
+    return (named, *indirect)
 
 
 def prepared_query_put(rows: Rows, item: prepared_query.PutPreparedQuery) -> Permissions:
-    given = item.query
-    ruled = (Permission("query", given.name, "write"),) if given.name or given.template else SOME_WRITE(rows, item)
+    definition = item.query
+    ruled = (
+        (Permission("query", definition.name, "write"),)
+        if definition.name or definition.template
+        else SOME_WRITE(rows, item)
+    )
     needed = ruled + prepared_query_delete(rows, prepared_query.DeletePreparedQuery(item.id))
     if rows.feature_level < 11 and prepared_queries.extends_failover(rows, item):  # later the state refuses it
         return needed + ACL_WRITE(rows, item)
@@ -390,8 +404,8 @@ def prepared_query_put(rows: Rows, item: prepared_query.PutPreparedQuery) -> Per
 
 
 def prepared_query_delete(rows: Rows, item: prepared_query.DeletePreparedQuery) -> Permissions:
-    """Return what it takes to change or delete a prepared query. One without a name needs no
-    permission, because only those who were told its id know it."""
+    """Return the permissions to change or delete a prepared query. An unnamed query requires none,
+    because its id acts as a secret."""
     old = rows.prepared_queries.get(item.id)
     if old is None:
         return SOME_WRITE(rows, item)
@@ -399,8 +413,8 @@ def prepared_query_delete(rows: Rows, item: prepared_query.DeletePreparedQuery) 
 
 
 def configure(rows: Rows, item: acl.AclConfigure) -> Permissions:
-    """Return what it takes to change the settings of ACLs. While ACLs are off anybody may enable
-    them, as anybody may bootstrap."""
+    """Return the permissions to change the ACL settings. While ACLs are disabled, anyone may enable
+    or bootstrap them."""
     return ACL_WRITE(rows, item) if rows.acl_enabled else ()
 
 
@@ -409,10 +423,11 @@ OF_REQUESTS: dict[type, Needs] = {
     **dict.fromkeys((client.InfoRequest, client.LogRequest, client.HealthRequest), OPERATOR_READ),
     **dict.fromkeys(MEMBER_CHANGES, OPERATOR_WRITE),
     **dict.fromkeys((archive.SaveRequest, archive.FollowLog), ACL_WRITE),  # they hold every secret's hash
-    # These are judged by the command, query or session that they name; a login by its method.
+    # These are authorized by the command, query or session that they name; a login by its auth
+    # method.
     **dict.fromkeys((client.Write, client.Read, client.Subscribe, client.RenewSession, acl_query.Login), nothing),
     **dict.fromkeys((client.ServersRequest, client.Keepalive, client.Credit, client.Unsubscribe), nothing),
     DatacentersRequest: nothing,
-    Elsewhere: nothing,  # the other datacenter judges the token, which is unknown here
+    Elsewhere: nothing,  # the remote datacenter authorizes the token, which is unknown here
 }
-"""What each other kind of request to a server needs."""
+"""The permissions for all other server requests, by type."""

@@ -1,4 +1,4 @@
-"""Answers to queries about access control."""
+"""Handlers for ACL queries."""
 
 import msgspec
 
@@ -15,14 +15,14 @@ from coordd.state.rows import Rows, from_json
 
 
 def policies(rows: Rows, query: q.ListPolicies, authorizer: Authorizer, accessor: str) -> q.QueryResult:
-    found = rows.policies.select("WHERE ? IN ('', name) ORDER BY name", (query.name,))
-    return q.Policies(tuple(_policy(rows, row) for row in found))
+    matches = rows.policies.select("WHERE ? IN ('', name) ORDER BY name", (query.name,))
+    return q.Policies(tuple(_policy(rows, row) for row in matches))
 
 
 def tokens(rows: Rows, query: q.ListTokens, authorizer: Authorizer, accessor: str) -> q.QueryResult:
-    found = rows.tokens.select("WHERE ? IN ('', accessor) ORDER BY accessor", (query.accessor,))
+    matches = rows.tokens.select("WHERE ? IN ('', accessor) ORDER BY accessor", (query.accessor,))
     may_open, clock = authorizer.allows("acl", "", "write"), WallClock(rows)
-    return q.Tokens(tuple(_token(rows, row, may_open, clock) for row in found))
+    return q.Tokens(tuple(_token(rows, row, may_open, clock) for row in matches))
 
 
 def own_token(rows: Rows, query: acl_query.OwnToken, authorizer: Authorizer, accessor: str) -> q.QueryResult:
@@ -32,7 +32,7 @@ def own_token(rows: Rows, query: acl_query.OwnToken, authorizer: Authorizer, acc
 
 
 def resolve_token(rows: Rows, query: q.ResolveToken, authorizer: Authorizer, accessor: str) -> q.TokenRules:
-    """Return what the asking token may do. The asker adds the secret."""
+    """Return the permissions of the caller's token. The caller adds the secret."""
     permissions = permissions_of(rows, rows.tokens.get(accessor or ANONYMOUS))
     enabled = rows.acl_enabled > 0
     names = permissions.policies if query.with_names else ()
@@ -42,9 +42,9 @@ def resolve_token(rows: Rows, query: q.ResolveToken, authorizer: Authorizer, acc
 
 
 def explain_tokens(rows: Rows, query: acl_query.ExplainTokens, authorizer: Authorizer, accessor: str) -> q.QueryResult:
-    found = rows.tokens.select("WHERE ? IN ('', accessor) ORDER BY accessor", (query.accessor,))
+    matches = rows.tokens.select("WHERE ? IN ('', accessor) ORDER BY accessor", (query.accessor,))
     explained = []
-    for row in found:
+    for row in matches:
         sources = sources_of(rows, row)
         management = bool(row.management) or is_management(rows, sources)
         explained.append(acl_query.ExplainedToken(row.accessor, row.description, management, sources))
@@ -52,8 +52,8 @@ def explain_tokens(rows: Rows, query: acl_query.ExplainTokens, authorizer: Autho
 
 
 def roles(rows: Rows, query: acl_query.ListRoles, authorizer: Authorizer, accessor: str) -> q.QueryResult:
-    found = rows.roles.select("WHERE ? IN ('', id) ORDER BY create_index, id", (query.id,))
-    return acl_query.Roles(tuple(_role(rows, row) for row in found))
+    matches = rows.roles.select("WHERE ? IN ('', id) ORDER BY create_index, id", (query.id,))
+    return acl_query.Roles(tuple(_role(rows, row) for row in matches))
 
 
 def _role(rows: Rows, row: RoleRow) -> acl_query.RoleInfo:
@@ -63,20 +63,20 @@ def _role(rows: Rows, row: RoleRow) -> acl_query.RoleInfo:
 
 
 def _policy_ids(rows: Rows, grants: Grants) -> tuple[str, ...]:
-    found = [(builtin(name), name) for name in grants.policies]
-    return tuple(built_in.id if built_in is not None else policy_id(rows, name) for built_in, name in found)
+    resolved = [(builtin(name), name) for name in grants.policies]
+    return tuple(built_in.id if built_in is not None else policy_id(rows, name) for built_in, name in resolved)
 
 
 def auth_methods(rows: Rows, query: acl_query.ListAuthMethods, authorizer: Authorizer, accessor: str) -> q.QueryResult:
-    found = rows.auth_methods.select("WHERE ? IN ('', name) ORDER BY name", (query.name,))
-    return acl_query.AuthMethods(tuple(acl_query.AuthMethodInfo(*row) for row in found))
+    matches = rows.auth_methods.select("WHERE ? IN ('', name) ORDER BY name", (query.name,))
+    return acl_query.AuthMethods(tuple(acl_query.AuthMethodInfo(*row) for row in matches))
 
 
 def binding_rules(
     rows: Rows, query: acl_query.ListBindingRules, authorizer: Authorizer, accessor: str
 ) -> q.QueryResult:
-    found = rows.binding_rules.select("WHERE ? IN ('', id) ORDER BY id", (query.id,))
-    return acl_query.BindingRules(tuple(acl_query.BindingRuleInfo(*row) for row in found))  # type: ignore[arg-type]  # see AclSetBindingRule
+    matches = rows.binding_rules.select("WHERE ? IN ('', id) ORDER BY id", (query.id,))
+    return acl_query.BindingRules(tuple(acl_query.BindingRuleInfo(*row) for row in matches))  # type: ignore[arg-type]  # see AclSetBindingRule
 
 
 def _policy(rows: Rows, row: PolicyRow) -> q.PolicyInfo:
@@ -95,7 +95,7 @@ def _token(rows: Rows, row: TokenRow, may_open: bool, clock: WallClock) -> q.Tok
     grants = grants_of(row.policies, details)
     shown = acl_query.TokenDetails(grants=grants, policy_ids=_policy_ids(rows, grants))
     if details is not None:
-        # An archive may have brought a token without all of its roles.
+        # A token restored from an archive may refer to missing roles.
         roles = [role for link in from_json(details.roles) if (role := rows.roles.get(link)) is not None]
         shown = msgspec.structs.replace(
             shown,

@@ -1,4 +1,5 @@
-"""The rows of access control. `schema.py` declares the tables, and says what may change in them."""
+"""Row types for access control. `state/schema.py` declares the tables and the rules for changing
+them."""
 
 from typing import NamedTuple
 
@@ -32,7 +33,8 @@ class AclSettingsRow(NamedTuple):
 
 
 class PolicyDetailsRow(NamedTuple):
-    """The fields of a policy that feature level 2 added, unless a command of level 1 wrote it last."""
+    """Policy fields added in feature level 2. There is no row if a level 1 command wrote the policy
+    last."""
 
     name: str
     id: str
@@ -62,7 +64,8 @@ class PasswordSaltRow(NamedTuple):
 
     name: str
     salt: str
-    """Id of the cluster in which the first were made, perhaps before a restore into this one."""
+    """Id of the cluster that created the first passwords. After a restore it may differ from this
+    cluster's id."""
 
 
 class RoleRow(NamedTuple):

@@ -1,7 +1,7 @@
-"""The permissions that a token needs to see everything that a query could show (`queries.py`).
+"""The permissions that a token needs to see a query's unfiltered result (`queries.py`).
 
-An answer counts as restricted if the token lacks one of them, whatever the rows are. Otherwise the
-mark would reveal that something hidden exists.
+A result is flagged as restricted if the token lacks one of them, regardless of which rows exist.
+Otherwise the flag would reveal that hidden rows exist.
 """
 
 from collections.abc import Callable, Iterable
@@ -21,11 +21,11 @@ Scope: TypeAlias = Callable[[Any], Permissions]
 
 
 def narrowed(steps: tuple[Step, ...], authorizer: Authorizer) -> Transaction:
-    """Return a transaction with these steps that reads nothing that the token may not see.
+    """Return a transaction with these steps that reads only what the token may see.
 
-    A `Look` at something hidden is dropped, and one at a partly hidden prefix is limited to the
-    readable ranges. Where only the row can tell whether it is hidden, a missing row is no error:
-    the difference would reveal which rows exist.
+    A `Look` (read step) of a hidden object is dropped, and one of a partly hidden prefix is limited
+    to the readable ranges. If visibility depends on the row itself, a missing row is not an error,
+    because the difference would reveal which rows exist.
     """
     if authorizer.unrestricted:
         return Transaction(steps)
@@ -72,18 +72,19 @@ def see(resource: str, name: str = "") -> Permission:
 
 
 def whole(query: object) -> Permissions:
-    """Return no permissions, for a query whose answer is never cut: a token that may not see all of
-    it is refused, or the answer is about the token itself."""
+    """Return no permissions, for a query whose result is never filtered: either the query is denied
+    unless the token may see all of it, or it is about the token itself."""
     return ()
 
 
 def instances(query: ServiceHealth) -> Permissions:
-    """Return the permissions for instances. Those found by address, and proxies, have any name."""
+    """Return the permissions for service instances. Lookups by address or for proxies can match any
+    service name."""
     return (see("service", "" if query.address or query.mesh else query.service), see("node"))
 
 
 def timeline(query: ListTimeline) -> Permissions:
-    if query.key is not None:  # refused to those who may not read all of it
+    if query.key is not None:  # denied unless the token may read all of it
         return ()
     if query.lock is not None:
         return tuple(Permission(kind, query.lock, "read", prefix=True) for kind in ("lock", "key"))

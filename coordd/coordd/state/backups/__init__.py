@@ -1,1 +1,1 @@
-"""Reading the whole state for an archive, and bringing one back."""
+"""Backup and restore of the whole state."""

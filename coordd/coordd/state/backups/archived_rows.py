@@ -1,8 +1,8 @@
-"""Checks that the columns of archived rows can be read: JSON, rules, and words from a fixed set.
+"""Validates the structured columns of archived rows: JSON, ACL rules and enumerations.
 
-An archive that was made by hand may contain other texts, and then every query for these rows would
-fail. So whoever reads an archive calls `require_readable`, and so does a leader before it proposes
-the rows. Commands never call it: a server of another version might judge differently.
+A hand-made archive may contain malformed values, which would make every query for those rows fail.
+So archive readers call `require_readable`, as does the leader before it proposes the rows. Commands
+never call it, because servers of different versions might disagree on the result.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -28,7 +28,7 @@ from coordd.state.keys.schema import KeyHistoryRow
 from coordd.state.schema import ARCHIVED, TABLES, ClockRow, TimelineRow
 
 Reader: TypeAlias = Callable[[str], object]
-"""Parses the text of a column. Raises one of `_FAULTS` if it can't be read."""
+"""Parses a column value. Raises one of `_PARSE_ERRORS` if it is malformed."""
 _FAULTS = (*UNREADABLE, InvalidError)
 _SHOWN = 200
 
@@ -64,14 +64,16 @@ READERS: Mapping[str, Mapping[str, Reader]] = {
     "token_details": {**_IDENTITIES, "roles": _STRINGS},
     "tokens": {"policies": _STRINGS},
 }
-"""The columns that can't contain every text, by table. `check_details` and `service_details` are
-missing: earlier versions accepted any text there, and their backups must be restored. Code that
-shows these columns leaves out what it can't read."""
+"""Parsers for the structured columns, by table. `check_details` and `service_details` are omitted:
+earlier versions accepted any string there, and their backups must remain restorable. Code that
+displays those columns skips malformed values."""
 
 
 def require_readable(chunk: Portion) -> None:
-    """Check all rows of a portion. Raises: InvalidError that names the table, row and column.
-    Tables that this version does not know are judged when the rows are applied."""
+    """Validate all rows of a chunk. Unknown tables are rejected later, when the rows are applied.
+
+    Raises: InvalidError that names the table, row and column.
+    """
     for table, rows in chunk:
         if table not in ARCHIVED:
             continue
@@ -89,19 +91,20 @@ def deletes_its_keys(session: tuple[Any, ...]) -> bool:
 
 
 def past(rows: Callable[[str], Iterable[tuple[Any, ...]]]) -> Iterator[BringPast]:
-    """Yield the commands that bring the timeline of an archive, and the settings of its history."""
+    """Yield the commands that import an archive's timeline and its MVCC history settings."""
     kept = next((KeyHistoryRow(*row) for row in rows("key_history")), None)
     if kept is not None and kept.enabled:
         yield BringPast(1, history=SetHistory(True, kept.keep_ms, kept.keep_bytes))
     clock = WallClock([ClockRow(*row) for row in rows("clock")])
     happened = (TimelineRow(*row) for row in rows("timeline"))
     before = (
-        Before(clock(one.time), one.kind, one.name, one.what, one.node, one.service, one.text) for one in happened
+        Before(clock(event.time), event.kind, event.name, event.what, event.node, event.service, event.text)
+        for event in happened
     )
     first = 1
-    while some := tuple(islice(before, MAX_ROWS)):
-        yield BringPast(first, some)
-        first += len(some)
+    while batch := tuple(islice(before, MAX_ROWS)):
+        yield BringPast(first, batch)
+        first += len(batch)
 
 
 def _fault(table: str, row: tuple[Any, ...]) -> str:

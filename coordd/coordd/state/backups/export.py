@@ -1,8 +1,8 @@
-"""Reads the state of one moment out of its file in the portions of an archive, while the server
-keeps working, and checks portions that come from outside.
+"""Exports a consistent snapshot of a running server's state as archive chunks, and validates
+imported rows.
 
-`Export` uses one long read transaction. Until that ends, SQLite keeps everything that is written
-meanwhile in the write-ahead log. So the caller must not take too long.
+`Export` uses one long read transaction. While it is open SQLite can't checkpoint newer writes and
+the write-ahead log grows, so the caller must finish promptly.
 """
 
 import sqlite3
@@ -30,7 +30,7 @@ decode = msgspec.msgpack.Decoder(Portion).decode
 
 
 def misfit(name: str, columns: Mapping[str, type], row: tuple[Any, ...]) -> str:
-    """Return why this can't be a row of the table `name`, or ""."""
+    """Return why `row` is not a valid row of the table `name`, or ""."""
     kinds = columns.values()
     if len(row) != len(kinds) or any(type(value) is not kind for value, kind in zip(row, kinds, strict=True)):
         return f"a row does not fit table {name}"
@@ -40,7 +40,7 @@ def misfit(name: str, columns: Mapping[str, type], row: tuple[Any, ...]) -> str:
 
 
 class Export:
-    """One pass over the state file, which returns a `messages.archive.Portion` at a time."""
+    """One pass over the state file, one chunk (`messages.archive.Portion`) at a time."""
 
     def __init__(self, path: Path, cluster: str = "", *, whole: bool = False) -> None:
         """`whole` adds tables that archives don't contain. Raises: StorageError, DamagedError."""
@@ -65,14 +65,14 @@ class Export:
             meta.applied, meta.applied_term, meta.state_time, meta.feature_level, meta.acl_enabled > 0, cluster
         )
         self.other = False
-        """Whether the last portion came from a table that archives don't contain."""
+        """Whether the last chunk came from a table that archives don't contain."""
         self._tables = [table for table in rows.tables if table.name in ARCHIVED]
         if whole:
             self._tables += [table for table in rows.tables if table.name not in ARCHIVED]
         self._chunks = self._read()
 
     def next(self) -> bytes:
-        """Return the next portion, or b"" at the end. Raises: StorageError, DamagedError."""
+        """Return the next chunk, or b"" at the end. Raises: StorageError, DamagedError."""
         try:
             return next(self._chunks, b"")
         except FAILURES as error:

@@ -1,4 +1,5 @@
-"""Creates a state file from the portions of all tables, so that the log can be applied to it."""
+"""Builds a state file from exported chunks of all tables, so that the log can be replayed onto
+it."""
 
 import sqlite3
 from collections.abc import Iterable
@@ -23,10 +24,10 @@ def load(path: Path, chunks: Iterable[bytes]) -> Machine:
         rows = Rows(connection, Limits())
         tables = {table.name: table for table in rows.tables}
         for chunk in chunks:
-            for name, found in _decode(chunk):
+            for name, table_rows in _decode(chunk):
                 if (table := tables.get(name)) is None:
                     raise InvalidError(f"this version knows no table {name[:64]!a}")
-                for row in found:
+                for row in table_rows:
                     if reason := archived.misfit(name, table.columns, row):
                         raise InvalidError(reason)
                     table.put(table.row(*row))

@@ -1,33 +1,30 @@
-"""Restoring an archive into a running cluster.
+"""Online restore of an archive into a running cluster.
 
-The archive's rows become commands in the log, because the state must follow from the log on every
-server:
+The archive's rows are replicated as commands, because every server's state must derive from the
+log:
 
-1. `ClearRestore` empties the tables `restored_…`, some rows at a time. There is one beside each
-   table that an archive contains.
-2. `BeginRestore`, and one `RestoreRows` for each portion, fill them. Nobody sees these rows, and
-   the cluster keeps working.
-3. `FinishRestore` exchanges them for the real tables, in one command and however large they are.
-   If rows don't fit together, the command is refused and nothing changes.
+1. `ClearRestore` empties the staging tables `restored_…` in chunks. Each archived table has one.
+2. `BeginRestore` and one `RestoreRows` per chunk fill them. Staged rows are invisible, and the
+   cluster keeps serving.
+3. `FinishRestore` swaps them with the live tables in one command, whatever their size. If the rows
+   are inconsistent, the command is refused and nothing changes.
 4. `ClearRestore` deletes the old rows (`server/leader/expiry.py`).
 
-A server does nothing else while it applies `FinishRestore`. To keep that short, the leader ends the
-sessions before it, in commands of their own (`ends_before`), and renews none until it has been
-applied. If the client that restores disappears, its rows are cleared after some minutes.
+`FinishRestore` blocks the server. To keep it short, the leader first expires the sessions in
+separate commands (`preceding_expirations`), and renews none until it is applied. If the restoring
+client disappears, its staged rows are cleared after a few minutes.
 
-Clients rely on it that time never runs backwards (rule 86). So some things are not taken from the
-archive:
+Clients rely on monotonicity (rule 86), so some things are not taken from the archive:
 
-- Indexes never go back. Every restored row has the index of `BeginRestore` as its create and modify
-  index. Every topic has that of `FinishRestore`, and all watchers wake up.
-- All sessions end, and nobody else gets a lock or key before its holder must have noticed
-  (`sessions.py`). Sessions of the archive don't come back: their holders would believe that they
-  have locks that others can take. Below level 4 only the sessions of holders end, with their lock
-  delay, and those of the archive come back.
-- The clients of numbered writes, the position in the log, the list of servers, and which run of an
-  agent owns a node stay as they are.
-- Tokens and policies are only replaced by an archive with access control. Otherwise a restore could
-  open the cluster to everybody, or leave no token that may do anything.
+- Indexes never decrease. Restored rows get the index of `BeginRestore` as create and modify index.
+  Every topic gets the index of `FinishRestore`, and all watchers wake up.
+- All sessions are invalidated, and no lock or key is granted again until its holder must have
+  noticed (`sessions.py`). Archived sessions are not restored: their holders would believe they hold
+  locks that others can acquire. Below level 4 only the sessions of holders are invalidated, with
+  their lock delay, and archived sessions are restored.
+- Deduplication state, the log position, the membership and node ownership are unchanged.
+- Tokens and policies are replaced only if the archive has ACLs enabled. Otherwise a restore could
+  open the cluster to everyone, or leave no usable token.
 """
 
 import sqlite3
@@ -51,19 +48,19 @@ from coordd.types import Term
 _UNDER_WAY, _FINISHED = "under way", "finished"
 _INDEXES = frozenset(("create_index", "modify_index"))
 _ROWS_AT_ONCE, _BYTES_AT_ONCE = 500, 1024 * 1024
-"""How much one command clears. All other requests wait for it, some 20 ms."""
+"""How much one command clears. It blocks other requests for about 20 ms."""
 _ENDED_AT_ONCE = 100
-"""How many sessions one command ends. That takes some 10 ms, unless each of them holds many locks."""
+"""Sessions invalidated per command. That takes about 10 ms, unless each holds many locks."""
 _OF_SESSIONS = frozenset(("sessions", "session_details", "session_owners"))
 """Tables that an archive contains, but that are not restored from level 4 on."""
 _REFERENCES = tuple(
-    (name, one.facts.refers[0], other)
+    (name, declared.facts.refers[0], other)
     for other in TABLES
-    for name, one in TABLES.items()
-    if one.facts.refers and one.facts.refers[1] == other
+    for name, declared in TABLES.items()
+    if declared.facts.refers and declared.facts.refers[1] == other
 )
-"""Each row of the first table refers to a row of the last one by these columns. The order decides
-which error of an archive is reported."""
+"""Foreign keys, as (table, columns, referenced table). Their order determines which error is
+reported."""
 _ARCHIVES_SINCE = 2
 """Feature level of the commands that restore an archive."""
 
@@ -72,7 +69,7 @@ class Leftovers(NamedTuple):
     """Rows in the tables `restored_…`."""
 
     restore: str
-    """Id of the restore that they are for; "" if it has ended."""
+    """Id of the restore that staged the rows; "" if it is no longer running."""
     portions: int
 
 
@@ -98,7 +95,7 @@ def add(rows: Rows, command: RestoreRows) -> Done:
         chunk = export.decode(command.data)
     except UNREADABLE as error:
         raise Refused("invalid", "the portion can't be read") from error
-    if sum(len(found) for _, found in chunk) > rows.limits.rows_for_one_command:
+    if sum(len(table_rows) for _, table_rows in chunk) > rows.limits.rows_for_one_command:
         raise Refused("invalid", "too many rows in one portion")
     fitted = [(name, [_fit(rows, name, row, under_way.begun) for row in found]) for name, found in chunk]
     for name, found in fitted:
@@ -132,15 +129,14 @@ def finish(rows: Rows, command: FinishRestore) -> Done:
 
 
 def ends_before(rows: Rows, command: FinishRestore, term: Term) -> list[ExpireSessions]:
-    """Return the commands that the leader of this term proposes before `FinishRestore`, so that it
-    finds few sessions to end. If `FinishRestore` would be refused there are none, so that nobody
-    loses a lock in vain."""
+    """Return the session expirations that the leader proposes before `FinishRestore`, to keep that
+    command short. Return none if it would be refused, so that no client loses a lock needlessly."""
     try:
         under_way = _under_way(rows, command.id, command.portions)
     except Refused:
         return []
-    found = sessions.holders(rows) if _fits_together(rows, bool(under_way.access_control)) else []
-    groups = [tuple(found[at : at + _ENDED_AT_ONCE]) for at in range(0, len(found), _ENDED_AT_ONCE)]
+    expiring = sessions.holders(rows) if _fits_together(rows, bool(under_way.access_control)) else []
+    groups = [tuple(expiring[at : at + _ENDED_AT_ONCE]) for at in range(0, len(expiring), _ENDED_AT_ONCE)]
     return [ExpireSessions(term, group, early=rows.feature_level >= 4) for group in groups]
 
 
@@ -154,7 +150,7 @@ def _fits_together(rows: Rows, access_control: bool) -> bool:
 
 
 def clear(rows: Rows, command: ClearRestore) -> Done:
-    """Clear some of the rows that a restore has left. `ok` in the result says that there are more."""
+    """Delete a chunk of leftover staged rows. `ok` in the result means that more remain."""
     under_way = rows.restores.get(_UNDER_WAY)
     if under_way is not None and command.only not in (None, under_way.id):
         return Done(rows.index, ok=False)

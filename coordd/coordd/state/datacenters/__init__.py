@@ -1,1 +1,1 @@
-"""Joined datacenters, and the keys that are copied from and for them."""
+"""Joined datacenters, and the prefixes mirrored between them."""

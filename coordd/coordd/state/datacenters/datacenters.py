@@ -1,8 +1,8 @@
-"""Joined datacenters: which other clusters this one knows, and who may still join.
+"""Joined datacenters: the remote clusters that this one knows, and open invitations.
 
-An operator names the servers with their keys, or has invited somebody who shows the secret. An
-invitation adds one new name, once, and changes nothing that is known already. It binds a token to
-that name, and only who shows this token speaks for that datacenter (`itself`).
+Either an operator lists the remote servers and their keys, or the remote cluster presents the
+secret of an invitation. An invitation adds one new name, once, and never changes an existing entry.
+It binds a token to that name, and only that token authenticates the datacenter (`as_datacenter`).
 """
 
 from collections.abc import Iterator
@@ -66,7 +66,7 @@ def join(rows: Rows, command: JoinDatacenter) -> Done:
     old = require_joinable(rows, command)
     if rows.feature_level >= 9:
         if old is not None and command.secret:
-            return Done(rows.index)  # a guest repeats what it has said, after a lost answer
+            return Done(rows.index)  # an idempotent retry after a lost response
         if old is not None and command.offer is not None and not command.token:
             command = msgspec.structs.replace(command, token=old.token)  # an operator changes the offer alone
     with rows.all_or_nothing():
@@ -88,9 +88,11 @@ def _row_of(command: JoinDatacenter, created: int, modified: int) -> DatacenterR
 
 
 def require_joinable(rows: Rows, command: JoinDatacenter, clocks: int = 0) -> DatacenterRow | None:
-    """Return what is known of the other cluster. Before it proposes the command, the leader passes
-    the date of the `clocks`, which is ahead of the state's after a downtime. Raises: Refused if
-    the cluster may not be joined like this."""
+    """Return the remote cluster's existing row, or None. Before proposing, the leader passes the
+    wall-clock time as `clocks`, which is ahead of the state's time after downtime.
+
+    Raises: Refused if the join is not allowed.
+    """
     invitation = rows.invitations.get(_hashed(command.secret)) if command.secret else None
     if command.secret and (
         invitation is None
@@ -120,7 +122,7 @@ def require_joinable(rows: Rows, command: JoinDatacenter, clocks: int = 0) -> Da
         _require_new_name(rows, command, old, invitation)
     elif old is not None and invitation is not None and not invitation.used_by:
         keys = {key for _, key in from_json(old.servers)}
-        if not keys.issuperset(one.public_key for one in command.servers):
+        if not keys.issuperset(server.public_key for server in command.servers):
             text = f"{old.name} is joined already, with other keys: leave it first, if that is right"
             raise Refused("conflict", text)
     return old
@@ -138,7 +140,8 @@ def _namesake(name: str) -> Refused:
 def _require_new_name(
     rows: Rows, command: JoinDatacenter, old: DatacenterRow | None, invitation: InvitationRow | None
 ) -> None:
-    """Check who has which name already. A guest may only repeat what it said. Raises: Refused."""
+    """Raises: Refused if a name is invalid or taken. An invited cluster may only repeat its
+    original request."""
     for what, text in (("datacenter name", command.name), ("name of this cluster", command.known_as)):
         groups.check_cluster_name(what, text)
     known = rows.configuration
@@ -150,17 +153,17 @@ def _require_new_name(
         return
     if old is None and invitation.used_by:
         raise _unknown()
-    said = _row_of(command, 0, 0)
+    requested = _row_of(command, 0, 0)
     if old is not None and (
-        not invitation.used_by or said != old._replace(servers=said.servers, create_index=0, modify_index=0)
+        not invitation.used_by or requested != old._replace(servers=requested.servers, create_index=0, modify_index=0)
     ):
         text = f"{old.name} is joined there already, and an invitation changes nothing about it: leave it there first"
         raise Refused("conflict", text)
 
 
 def _bind(rows: Rows, command: JoinDatacenter) -> None:
-    """Make the token with which the other cluster's servers come, and bind it to their name. An
-    operator can change its rights and secret. Raises: Refused."""
+    """Create the token that the remote servers present, and bind it to their datacenter's name. An
+    operator can change its permissions and secret. Raises: Refused."""
     offer, shown_hash, name = command.offer, command.shown_hash, command.name
     if command.secret:
         invited = rows.offers.get(_hashed(command.secret))
@@ -168,7 +171,7 @@ def _bind(rows: Rows, command: JoinDatacenter) -> None:
         shown_hash = shown_hash or sha256(command.secret).digest()
         rows.offers.delete(_hashed(command.secret))
     bound = rows.datacenter_tokens.get(name)
-    if offer is None:  # made by an earlier `coordctl`, which makes a token by itself
+    if offer is None:  # sent by an older `coordctl`, which creates the token itself
         if bound is not None:
             _unbind(rows, name)
         return
@@ -191,7 +194,7 @@ def _policy_of(accessor: str) -> str:
 
 
 def _unbind(rows: Rows, name: str) -> None:
-    """End the token of a datacenter's servers. Raises: Refused if it is the last management token."""
+    """Revoke a datacenter's token. Raises: Refused if it is the last management token."""
     bound = rows.datacenter_tokens.get(name)
     ended = {bound.accessor} if bound is not None else _left_by_last(rows, name)
     acl.require_management_beside(rows, ended)
@@ -202,18 +205,18 @@ def _unbind(rows: Rows, name: str) -> None:
 
 
 def _left_by_last(rows: Rows, name: str) -> frozenset[str]:
-    """Return the tokens that belong to nobody once the last datacenter from before level 9 is left."""
+    """Return the tokens that are orphaned when the last datacenter joined before level 9 leaves."""
     if rows.feature_level < 9:
         return frozenset()
     bound = set(rows.datacenter_tokens.column("name", ""))
-    others = (one for one in map(str, rows.datacenters.column("name", "")) if one != name and one not in bound)
+    others = (other for other in map(str, rows.datacenters.column("name", "")) if other != name and other not in bound)
     return frozenset() if any(not groups.are_together(rows, one) for one in others) else _speakers(rows, name)
 
 
 def renew(rows: Rows, command: RenewDatacenter) -> Done:
     _check_servers(command.servers)
     old = rows.datacenters.get(command.name)
-    # The id of a new group is not known yet, and one that was founded anew has another.
+    # A new Raft group's id is not known yet, and it changes if the group is bootstrapped again.
     if old is None or (old.cluster_id != command.cluster_id and rows.groups.get(command.name) is None):
         return Done(rows.index, ok=False)
     new = old._replace(cluster_id=command.cluster_id, servers=to_json(command.servers))
@@ -221,7 +224,7 @@ def renew(rows: Rows, command: RenewDatacenter) -> Done:
         return Done(rows.index)
     rows.datacenters.put(new._replace(modify_index=rows.index))
     rows.touch("datacenters")
-    if groups.are_together(rows, command.name):  # whoever follows the list of groups must know
+    if groups.are_together(rows, command.name):  # wake the watchers of the group list
         rows.touch("groups")
     return Done(rows.index)
 
@@ -240,16 +243,16 @@ def leave(rows: Rows, command: LeaveDatacenter) -> Done:
 
 
 def joined(rows: Rows) -> list[tuple[DatacenterRow, tuple[ServerElsewhere, ...]]]:
-    found = rows.datacenters.select("ORDER BY name")
-    return [(row, tuple(ServerElsewhere(*one) for one in from_json(row.servers))) for row in found]
+    datacenters = rows.datacenters.select("ORDER BY name")
+    return [(row, tuple(ServerElsewhere(*server) for server in from_json(row.servers))) for row in datacenters]
 
 
-# --- who may ------------------------------------------------------------------------------------------------------
+# --- permissions ------------------------------------------------------------------------------------------------------
 
 
 def lets_in(rows: Rows, item: InviteDatacenter | JoinDatacenter) -> Permissions:
-    """Return what it takes to let another cluster in, with the rights that it gets. The secret of
-    an invitation is judged when the command is applied."""
+    """Return the permissions to admit a cluster and grant it the offered rules. An invitation's
+    secret is checked at apply time."""
     if isinstance(item, JoinDatacenter) and item.secret:
         return ()
     gives_permissions = item.offer is not None and item.offer.rules
@@ -258,7 +261,7 @@ def lets_in(rows: Rows, item: InviteDatacenter | JoinDatacenter) -> Permissions:
 
 
 class _Itself(Permission):
-    """Allowed to tokens of one datacenter's servers, and to operators."""
+    """A permission granted to the tokens of one datacenter's servers, and to operators."""
 
     datacenter: str
     accessors: frozenset[str]
@@ -276,30 +279,31 @@ class _Itself(Permission):
 
 
 def itself(rows: Rows, name: str) -> Permission:
-    found = _Itself(*OPERATOR_WRITE.permission)
-    found.datacenter, found.accessors = name, _speakers(rows, name)
-    return found
+    permission = _Itself(*OPERATOR_WRITE.permission)
+    permission.datacenter, permission.accessors = name, _speakers(rows, name)
+    return permission
 
 
 def _speakers(rows: Rows, name: str) -> frozenset[str]:
-    """Return the accessors of the tokens that prove to come from a datacenter's servers. Of those
-    from before level 9 it is only known that `coordctl datacenter` has made their tokens."""
+    """Return the accessors of the tokens that authenticate a datacenter's servers. Before level 9
+    tokens were not bound to a name, so any unbound token created by `coordctl datacenter`
+    counts."""
     if groups.are_together(rows, name):
         return frozenset((GROUP,))
     if (bound := rows.datacenter_tokens.get(name)) is not None:
         return frozenset((bound.accessor,))
-    found = set()
+    accessors = set()
     for policy in map(str, rows.policies.column("name", "WHERE name GLOB ?", (f"{_POLICY}????????",))):
         first = policy.removeprefix(_POLICY)
         for token in rows.tokens.select("WHERE accessor >= ? AND accessor < ?", (first, prefix_end(first))):
             if policy in from_json(token.policies):
-                found.add(token.accessor)
-    return frozenset(found.difference(map(str, rows.datacenter_tokens.column("accessor", ""))))
+                accessors.add(token.accessor)
+    return frozenset(accessors.difference(map(str, rows.datacenter_tokens.column("accessor", ""))))
 
 
 def may_copy(rows: Rows, name: str, prefix: str) -> bool:
-    """Return whether a datacenter's servers may read all keys with a prefix. Of those that joined
-    before feature level 9 that is not known, and they may."""
+    """Return whether a datacenter's servers may read all keys with a prefix. Always True for
+    datacenters that joined before feature level 9, whose token is unknown."""
     bound = rows.datacenter_tokens.get(name) if rows.acl_enabled else None
     if bound is None:
         return True
@@ -307,8 +311,8 @@ def may_copy(rows: Rows, name: str, prefix: str) -> bool:
 
 
 def renews(rows: Rows, command: RenewDatacenter) -> Permissions:
-    """Return what it takes to say where a datacenter's servers are. Its own may, since they can
-    reach this cluster when all their addresses have changed."""
+    """Return the permissions to update a datacenter's server addresses. Its own servers have them,
+    because they can still reach this cluster after all their addresses have changed."""
     if groups.are_together(rows, command.name):
         return INTERNAL(rows, command)
     return (itself(rows, command.name),)
@@ -316,7 +320,8 @@ def renews(rows: Rows, command: RenewDatacenter) -> Permissions:
 
 @contextmanager
 def keeping_tokens(rows: Rows) -> Iterator[None]:
-    """Keep tokens and policies of joined datacenters during a restore: they are in no archive."""
+    """Preserve the tokens and policies of joined datacenters across a restore, since the archive
+    lacks them."""
     tables: tuple[Table[Any], ...] = (rows.policies, rows.policy_details, rows.tokens, rows.token_details)
     kept = []
     for bound in rows.datacenter_tokens.select("ORDER BY name"):
@@ -325,12 +330,12 @@ def keeping_tokens(rows: Rows) -> Iterator[None]:
             [table.get(key) for table, key in zip(tables, (policy, policy, *2 * [bound.accessor]), strict=True)]
         )
     yield
-    for found in kept:
-        token = found[2]
+    for saved in kept:
+        token = saved[2]
         if token is not None and not rows.tokens.select(
             "WHERE secret_sha256 = ? AND accessor <> ?", (token.secret_sha256, token.accessor)
         ):
-            for table, row in zip(tables, found, strict=True):
+            for table, row in zip(tables, saved, strict=True):
                 if row is not None:
                     table.put(row)
 
@@ -342,7 +347,7 @@ def _hashed(secret: bytes) -> str:
 def _check_servers(servers: tuple[ServerElsewhere, ...]) -> None:
     if not 1 <= len(servers) <= MAX_SERVERS:
         raise Refused("invalid", f"a datacenter has 1 to {MAX_SERVERS} servers")
-    for one in servers:
-        check_name("address of a server", one.address, length=_TEXT_LENGTH)
-        if len(one.public_key) != _KEY_LENGTH or not one.public_key.isascii():
+    for server in servers:
+        check_name("address of a server", server.address, length=_TEXT_LENGTH)
+        if len(server.public_key) != _KEY_LENGTH or not server.public_key.isascii():
             raise Refused("invalid", f"a server's public key has {_KEY_LENGTH} characters")

@@ -1,15 +1,15 @@
-"""Copies prefixes from and for other datacenters: the commands and queries (`messages/mirror.py`)
-that run `mirror_rules.py` on the tables of the state.
+"""Commands and queries for mirroring prefixes between datacenters (`messages/mirror.py`). They run
+the protocol of `mirror_rules.py` on the state's tables.
 
-To follow, promote or unfollow needs operator:write and key:write for the whole prefix. The other
-datacenter needs key:read to copy. To take charge it needs key:write, and the token that proves who
-it is (`datacenters.itself`). A copied key is an ordinary key here: the rules of this datacenter
-decide who may read it (`state/queries.py`).
+Following, promoting and unfollowing require operator:write and key:write on the whole prefix. The
+remote datacenter needs key:read to mirror. To become primary it needs key:write and the token that
+authenticates it (`datacenters.as_datacenter`). Mirrored keys are ordinary keys: local ACLs decide
+who may read them (`state/queries.py`).
 
-One command changes at most `copying.KEYS_AT_ONCE` keys and a megabyte, unless a single write there
-has changed more. A part that arrives twice, or from an earlier leader, does not fit the position
-any more. One with a key outside the prefix, or that could not be written here, is refused as a
-whole, and the list shows why.
+One command changes at most `mirror_rules.KEYS_AT_ONCE` keys and 1 MiB, unless a single remote write
+changed more. A duplicate chunk, or one from an earlier leader, no longer matches the position and
+is ignored. A chunk with an invalid key or a key outside the prefix is refused as a whole, and the
+mirror list shows why.
 """
 
 from functools import cached_property
@@ -42,23 +42,23 @@ from coordd.state.topics import KV
 MAX_COPIES = 64
 _LONGEST_NAME = 256
 _PAGE_BYTES, _MAX_BYTES = 1 << 20, 4 << 20
-"""Size of a page, and of the changes of one revision that come together. No write is larger, unless
-it deletes thousands of keys with very long names."""
+"""Maximum size of a page, and of one revision's changes. Only a write that deletes thousands of
+very long keys is larger."""
 _SHOWN_ASIDE, _COUNTED_ASIDE = 1_000, 10_000
 _TOPIC = "copies"
 
 
 def lineage(rows: Rows) -> str:
-    """Return the name for the life of this cluster's revisions."""
+    """Return the id of this cluster's revision history. It changes with every restore."""
     return f"{rows.cluster_id()}:{rows.restored_at}"
 
 
-# --- the side that follows --------------------------------------------------------------------------------------------
+# --- the following side --------------------------------------------------------------------------------------------
 
 
 class _Here:
-    """The keys that are copied, or replaced by a copy. From level 10 on, those that end with a session
-    of this side are not among them: they stay until then, because the other side has none of them."""
+    """The local keys of a mirrored prefix. From level 10 on, ephemeral keys of local sessions are
+    excluded: the primary never has them, so they stay until their session ends."""
 
     def __init__(self, rows: Rows, prefix: str, now: int = 0) -> None:
         self._rows = rows
@@ -102,8 +102,8 @@ class _Here:
         end = prefix_end(self._prefix) if end is None else end
         where, bounds, in_order = keys_within(self._rows, first, end, self._rows.kv)
         tail = f"WHERE {where} ORDER BY {in_order} LIMIT ?"
-        found = self._rows.kv.column("key", tail, (*bounds, maximum + len(self._ending)))
-        return [str(key) for key in found if key not in self._ending][:maximum]
+        keys = self._rows.kv.column("key", tail, (*bounds, maximum + len(self._ending)))
+        return [str(key) for key in keys if key not in self._ending][:maximum]
 
     def set_aside(self, key: str, held: Held | None) -> None:
         at = held.modify_index if held is not None else self.deleted_at(key)
@@ -167,18 +167,18 @@ def follow(rows: Rows, command: m.FollowKeys) -> Done:
 
 
 def begins(rows: Rows, command: m.FollowKeys) -> bool:
-    """Return whether the prefix of a joined datacenter is followed from now on. Keys that move to a
-    group or back are no longer written here anyway."""
+    """Return whether the command starts a new mirror of a joined datacenter. Moves to or from a
+    Raft group don't count, because those keys are already read-only here."""
     is_joined = rows.datacenters.get(command.source) is not None and not groups.are_together(rows, command.source)
     return is_joined and rows.copies.get(command.prefix) is None
 
 
 def promote(rows: Rows, command: m.PromoteKeys) -> Done:
     copy = _need(rows, command.prefix)
-    if groups.are_together(rows, copy.peer):  # it would be believed to have everything
+    if groups.are_together(rows, copy.peer):  # its mirror would be assumed complete
         raise Refused("conflict", f"{copy.peer[:64]} must hand the keys over: move them there")
     new = mirror_rules.promoted(copy, rows.cluster_id(), incomplete=command.incomplete)
-    if rows.feature_level >= 9:  # the other side follows the history
+    if rows.feature_level >= 9:  # the peer will follow the MVCC history
         mvcc.configure(rows, SetHistory(first_use=True))
     _keep(rows, new)
     return Done(rows.index)
@@ -218,17 +218,17 @@ def yield_keys(rows: Rows, command: m.YieldKeys) -> Done:
 
 
 def _given_up(rows: Rows, command: m.YieldKeys) -> Done:
-    """Delete what another cluster on the same servers is in charge of now, in portions. `version`
-    in the result is 1 while there is more, and 2 when nothing is left."""
+    """Delete a chunk of the keys that were handed over to another Raft group. `version` in the
+    result is 1 while more remain, and 2 when done."""
     if not groups.note_taken(rows, command):
         return Done(rows.index, ok=False)
     known = rows.copies.get(command.prefix)
     if known is not None and not known.in_charge:
         return Done(rows.index, version=2)  # the keys are on their way back already
-    found = _Here(rows, command.prefix).between(command.prefix, None, rows.chunk + 1)
-    for key in found[: rows.chunk]:
+    keys = _Here(rows, command.prefix).between(command.prefix, None, rows.chunk + 1)
+    for key in keys[: rows.chunk]:
         kv.remove(rows, key, moved=True)
-    if len(found) > rows.chunk:
+    if len(keys) > rows.chunk:
         return Done(rows.index, version=1)
     groups.note_emptied(rows, command.prefix)
     return Done(rows.index, version=2)
@@ -242,8 +242,8 @@ def copy_keys(rows: Rows, command: m.CopyKeys) -> Done:
         heard_at = copy.heard_at if command.trouble else command.at
         _keep(rows, copy._replace(trouble=command.trouble[: m.MAX_TROUBLE], heard_at=heard_at))
         return Done(rows.index)
-    if fault := _fault_of(rows, command.prefix, command.part):
-        _keep(rows, copy._replace(trouble=fault))
+    if problem := _fault_of(rows, command.prefix, command.part):
+        _keep(rows, copy._replace(trouble=problem))
         return Done(rows.index, ok=False)
     cluster = rows.cluster_id() if groups.are_together(rows, command.source) else ""
     new = mirror_rules.take(copy, command.part, _Here(rows, command.prefix, command.at), cluster)
@@ -270,21 +270,21 @@ def _fault_of(rows: Rows, prefix: str, part: m.CopyPart) -> str:
 
 
 def after_restore(rows: Rows) -> None:
-    """Compare everything with the other side, after a restore has replaced all keys."""
+    """Restart the full comparison of every mirror, after a restore has replaced all keys."""
     for copy in rows.copies.select("ORDER BY prefix"):
         _keep(rows, mirror_rules.restored(copy, _Here(rows, copy.prefix)))
 
 
 def forget_aside(rows: Rows, command: m.ForgetAside) -> Done:
     where, bounds, _ = keys_within(rows, command.prefix, prefix_end(command.prefix))
-    found = rows.kept_aside.select(f"WHERE {where} ORDER BY key, modify_index LIMIT ?", (*bounds, rows.chunk + 1))
-    for row in found[: rows.chunk]:
+    conflicts = rows.kept_aside.select(f"WHERE {where} ORDER BY key, modify_index LIMIT ?", (*bounds, rows.chunk + 1))
+    for row in conflicts[: rows.chunk]:
         rows.kept_aside.delete(row.key, row.modify_index)
     rows.touch(_TOPIC)
-    return Done(rows.index, ok=len(found) <= rows.chunk)
+    return Done(rows.index, ok=len(conflicts) <= rows.chunk)
 
 
-# --- the side in charge -----------------------------------------------------------------------------------------------
+# --- the primary side -----------------------------------------------------------------------------------------------
 
 
 class _There:
@@ -297,8 +297,8 @@ class _There:
 
     def _stamp(self, revision: int) -> int:
         """Return the time of a revision's first change, or 0 if it is not known."""
-        found = self._rows.look("SELECT time FROM key_events WHERE revision = ? LIMIT 1", (revision,))
-        return int(found[0][0]) if found else 0
+        times = self._rows.look("SELECT time FROM key_events WHERE revision = ? LIMIT 1", (revision,))
+        return int(times[0][0]) if times else 0
 
     def latest(self) -> m.CopiedTo:
         return m.CopiedTo(self.lineage, self._at.revision, stamp=self._stamp(self._at.revision))
@@ -316,8 +316,8 @@ class _There:
         return True
 
     def _events(self, after: m.CopiedTo) -> KvEvents:
-        """Return the next changes of what is copied. All those of one revision come together. The
-        answer is kept, because a part asks for it twice."""
+        """Return the next changes to the mirrored range, never splitting a revision. The result is
+        cached, because building a chunk needs it twice."""
         if after not in self._read:
             self._read[after] = self._events_anew(after)
         return self._read[after]
@@ -326,31 +326,31 @@ class _There:
         end = prefix_end(self._prefix) if after.scanned else after.upto
         if not after.scanned and after.upto == self._prefix:
             return KvEvents((), after.revision, after.place)  # nothing is copied yet
-        found = self._page(end, after.revision, after.place)
-        events, size = found.events, 0
-        while found.more and found.place and events and events[0].revision == found.revision and size < _MAX_BYTES:
-            size += sum(len(event.pair.key) + len(event.pair.value) for event in found.events)
-            found = self._page(end, found.revision, found.place)
-            events += found.events
-        return msgspec.structs.replace(found, events=events)
+        page = self._page(end, after.revision, after.place)
+        events, size = page.events, 0
+        while page.more and page.place and events and events[0].revision == page.revision and size < _MAX_BYTES:
+            size += sum(len(event.pair.key) + len(event.pair.value) for event in page.events)
+            page = self._page(end, page.revision, page.place)
+            events += page.events
+        return msgspec.structs.replace(page, events=events)
 
     def _page(self, end: str, revision: int, place: int) -> KvEvents:
         return mvcc_reads.events(self._rows, ListKvEvents(self._prefix, end, revision, place), *_WITH_ALL_PERMISSIONS)
 
     def changes(self, after: m.CopiedTo) -> tuple[tuple[m.CopiedKey, ...], m.CopiedTo, bool]:
-        found = self._events(after)
-        events, revision, place = found.events, found.revision, found.place
-        if found.more and place and events and events[0].revision != revision:
+        page = self._events(after)
+        events, revision, place = page.events, page.revision, page.place
+        if page.more and place and events and events[0].revision != revision:
             events = tuple(event for event in events if event.revision != revision)  # more of it may follow
             revision, place = events[-1].revision, 0
         last = {event.pair.key: event for event in events}
         changes = tuple(self._changed(event) for event in last.values())
         stamp = self._stamp(revision) if revision != after.revision else after.stamp
-        return changes, m.CopiedTo(self.lineage, revision, place, stamp, after.upto, after.scanned), found.more
+        return changes, m.CopiedTo(self.lineage, revision, place, stamp, after.upto, after.scanned), page.more
 
     def _changed(self, event: KvEvent) -> m.CopiedKey:
-        """Return a change as the other side gets it. What ends with a session here would never end
-        there, so a key that a process has taken is deleted."""
+        """Convert an event for the follower. An ephemeral key would never expire there, so it is
+        sent as a deletion."""
         pair = event.pair
         gone = event.deleted or not kv.lasts(self._rows, pair.key, pair.session)
         return m.CopiedKey(pair.key, None if gone else pair.value, pair.flags)
@@ -358,26 +358,26 @@ class _There:
     def page(self, first: str) -> tuple[tuple[m.CopiedKey, ...], str | None]:
         rows, maximum = self._rows, mirror_rules.KEYS_AT_ONCE
         where, bounds, in_order = keys_within(rows, first, prefix_end(self._prefix), rows.kv)
-        found = rows.look(
+        sizes = rows.look(
             f"SELECT key, length(value) FROM kv WHERE {where} ORDER BY {in_order} LIMIT ?",  # noqa: S608
             (*bounds, maximum + 1),
         )
         room, shown = _PAGE_BYTES, list[KvRow]()
-        for number, (key, size) in enumerate(found[:maximum]):
+        for number, (key, size) in enumerate(sizes[:maximum]):
             room -= size + PAIR_BYTES
             if room < 0 and shown:
                 break
             if number % READ_AT_ONCE == 0:
-                rows.kv.read_ahead(one for one, _ in found[number : number + READ_AT_ONCE])
+                rows.kv.read_ahead(name for name, _ in sizes[number : number + READ_AT_ONCE])
             row = rows.kv.need(key)
             shown.append(row)
-        following = str(found[len(shown)][0]) if len(found) > len(shown) else None
+        following = str(sizes[len(shown)][0]) if len(sizes) > len(shown) else None
         lasting = (row for row in shown if kv.lasts(rows, row.key, row.session))
         return tuple(m.CopiedKey(row.key, row.value, kv.unsigned(row.flags)) for row in lasting), following
 
 
 _WITH_ALL_PERMISSIONS: Any = (None, "")
-"""The authorizer and accessor of a question whose rights were checked."""
+"""The authorizer and accessor for a query that is already authorized."""
 
 
 def read(rows: Rows, query: m.ReadCopy, authorizer: Authorizer, accessor: str) -> m.CopyPart:
@@ -392,7 +392,7 @@ def read(rows: Rows, query: m.ReadCopy, authorizer: Authorizer, accessor: str) -
     return mirror_rules.next_part(prefix, query.after, epoch, holder, _There(rows, prefix))
 
 
-# --- what people see --------------------------------------------------------------------------------------------------
+# --- permissions and listings --------------------------------------------------------------------------------------------------
 
 
 def copies_prefix(rows: Rows, query: m.ReadCopy) -> Permissions:
@@ -400,8 +400,8 @@ def copies_prefix(rows: Rows, query: m.ReadCopy) -> Permissions:
 
 
 def yields_prefix(rows: Rows, command: m.YieldKeys) -> Permissions:
-    """Return what it takes to say that another cluster is in charge: it must say so itself, and be
-    allowed to write the keys."""
+    """Return the permissions to announce a new primary: the caller must be that cluster, and have
+    write access to the keys."""
     kind = Moving if groups.are_together(rows, command.to) else Permission
     return (kind("key", command.prefix, "write", prefix=True), datacenters.itself(rows, command.to))
 
@@ -414,17 +414,17 @@ def operates_prefix(
 
 def listed(rows: Rows, query: m.ListCopies, authorizer: Authorizer, accessor: str) -> m.Copies:
     only = "" if query.prefix is None else "WHERE prefix = ? "
-    found = rows.copies.select(f"{only}ORDER BY prefix", () if query.prefix is None else (query.prefix,))
-    seen = [row for row in found if Permission("key", row.prefix, "read", prefix=True).granted(authorizer)]
+    mirrors = rows.copies.select(f"{only}ORDER BY prefix", () if query.prefix is None else (query.prefix,))
+    seen = [row for row in mirrors if Permission("key", row.prefix, "read", prefix=True).granted(authorizer)]
     return m.Copies(tuple(_shown(rows, row) for row in seen))
 
 
 def _shown(rows: Rows, row: CopyRow) -> m.CopyInfo:
     where, bounds, _ = keys_within(rows, row.prefix, prefix_end(row.prefix))
     peer = rows.datacenters.get(row.peer)
-    tells = mirror_rules.claim(row, peer.known_as, lineage(rows)) if row.in_charge and peer is not None else None
-    if tells is not None and groups.are_together(rows, row.peer):  # this cluster may have been founded anew since
-        tells = msgspec.structs.replace(tells, holder=rows.cluster_id())
+    claim = mirror_rules.claim(row, peer.known_as, lineage(rows)) if row.in_charge and peer is not None else None
+    if claim is not None and groups.are_together(rows, row.peer):  # it may have been bootstrapped again
+        claim = msgspec.structs.replace(claim, holder=rows.cluster_id())
     return m.CopyInfo(
         row.prefix,
         row.peer,
@@ -437,7 +437,7 @@ def _shown(rows: Rows, row: CopyRow) -> m.CopyInfo:
         row.heard_at,
         row.current_at,
         len(rows.kept_aside.column("1", f"WHERE {where} LIMIT {_COUNTED_ASIDE}", bounds)),
-        tells,
+        claim,
         datacenters.may_copy(rows, row.peer, row.prefix),
     )
 
@@ -445,9 +445,9 @@ def _shown(rows: Rows, row: CopyRow) -> m.CopyInfo:
 def aside(rows: Rows, query: m.ListAside, authorizer: Authorizer, accessor: str) -> m.Aside:
     where, bounds, _ = keys_within(rows, query.prefix, prefix_end(query.prefix))
     tail = f"WHERE {where} AND key > ? ORDER BY key, modify_index LIMIT ?"
-    found = rows.kept_aside.select(tail, (*bounds, query.after, _SHOWN_ASIDE + 1))
+    candidates = rows.kept_aside.select(tail, (*bounds, query.after, _SHOWN_ASIDE + 1))
     room, shown = _PAGE_BYTES, list[AsideRow]()
-    for row in found[:_SHOWN_ASIDE]:
+    for row in candidates[:_SHOWN_ASIDE]:
         room -= len(row.value) + PAIR_BYTES
         if room < 0 and shown and shown[-1].key != row.key:
             break
@@ -456,4 +456,4 @@ def aside(rows: Rows, query: m.ListAside, authorizer: Authorizer, accessor: str)
         m.AsideKey(row.key, None if row.deleted else row.value, kv.unsigned(row.flags), row.modify_index)
         for row in shown
     )
-    return m.Aside(tuple(keys), len(shown) < len(found))
+    return m.Aside(tuple(keys), len(shown) < len(candidates))

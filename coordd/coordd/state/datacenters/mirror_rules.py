@@ -1,27 +1,26 @@
-"""Decides how a prefix is copied from another datacenter, and who may write it. `mirror.py` runs
-this on the tables of the state, and `tests/correctness/model_check/mirror` searches all orders of events with it.
+"""The protocol for mirroring a prefix from another datacenter, including failover. `mirror.py` runs
+it on the state's tables, and `tests/correctness/model_check/mirror` model-checks it.
 
-**Copying.** The side that follows keeps a position (`CopiedTo`), and changes it in the same command
-as the keys. So each part is applied once, whoever sends it again. The keys before `upto` are always
-as the other side had them at `revision`. A part brings the changes of these keys since then, and if
-it has all of them, the next keys too (a page). When all keys are scanned, the copy follows by
-changes alone.
+**Mirroring.** The follower stores a position (`CopiedTo`) and advances it in the same command as
+the keys, so applying a chunk (`CopyPart`) is idempotent. Keys before `upto` always match the
+primary at `revision`. A chunk carries the changes to those keys since then and, if those are
+complete, the next page of keys. Once all keys are scanned, only changes are sent.
 
     after=(revision 0, upto "app/")      page a..m     ->  to=(revision 70, upto "app/n")
     after=(revision 70, upto "app/n")    app/c=2, page n..z  ->  to=(revision 85, scanned)
     after=(revision 85, scanned)         app/x=3       ->  to=(revision 90, scanned)
 
-**After a gap**, or if the keys here have another origin, the same scan compares everything. Keys
-that the other side does not have are in doubt. They stay until the scan is over, and go only if
-they are at most a tenth. Otherwise the copying stops until a person agrees. Nobody is asked after a
-promotion: then it is known which keys the other side has deleted.
+**After a gap**, or if the local keys have another origin, the same scan compares everything. Keys
+that the primary lacks are *in doubt*. They are deleted when the scan completes, but only if they
+are at most a tenth of all keys; otherwise mirroring stops until an operator confirms. No
+confirmation is needed after a promotion, because the new primary's deletions are known.
 
-**Who writes.** One side is in charge, with an epoch. `promoted` raises the epoch. The other side
-yields as soon as it hears of that, and follows from there on. What it had written that the new side
-had not copied yet is set aside when it is replaced.
+**Failover.** One side is the primary (`in_charge`) for an epoch. `promoted` increments the epoch.
+The old primary steps down and follows as soon as it learns of the new epoch. Its unmirrored writes
+are saved as conflicts when they are overwritten.
 
-**Handing over.** A side can also stop writing first, and name the other one as the next holder.
-That one is in charge as soon as it has copied everything, so nothing is set aside (`groups.py`).
+**Handover.** The primary can also stop writing first and name its successor, which takes over once
+it has mirrored everything. That causes no conflicts (`groups.py`).
 """
 
 from collections.abc import Iterable
@@ -36,9 +35,9 @@ from coordd.state.limits import Refused
 from coordd.types import Index
 
 MAX_PARTS = 10
-"""At most one in so many keys goes without a question."""
+"""At most one in this many keys is deleted without confirmation."""
 KEYS_AT_ONCE = 500
-"""How many keys one command compares, or deletes after a comparison. That takes a server some 30 ms."""
+"""Keys that one command compares, or deletes after a comparison. That takes about 30 ms."""
 
 
 class Held(NamedTuple):
@@ -48,7 +47,7 @@ class Held(NamedTuple):
 
 
 class FollowingSide(Protocol):
-    """The keys with the prefix on the side that follows. Those that only it has are in doubt."""
+    """The follower's keys under the prefix. Keys that the primary lacks are in doubt."""
 
     index: Index
     now: int
@@ -69,10 +68,10 @@ class FollowingSide(Protocol):
         """Delete a key."""
 
     def between(self, first: str, end: str | None, maximum: int) -> list[str]:
-        """Return the first keys of a range, in order. It has no end if that is None."""
+        """Return the first keys of a range, in order. The range is unbounded if `end` is None."""
 
     def set_aside(self, key: str, held: Held | None) -> None:
-        """Keep what only this side knew of a key."""
+        """Save an unmirrored local write as a conflict."""
 
     def doubts(self, maximum: int) -> list[str]:
         """Return the first keys that are in doubt."""
@@ -81,54 +80,55 @@ class FollowingSide(Protocol):
         """Return how many keys are in doubt."""
 
     def doubt(self, key: str) -> None:
-        """Note that the other side does not have this key."""
+        """Record that the primary lacks this key."""
 
     def settle(self, key: str) -> None:
-        """Take a key out of the doubts, if it is there."""
+        """Mark a key as no longer in doubt."""
 
 
 class SideInCharge(Protocol):
-    """The keys with the prefix on the side in charge."""
+    """The primary's keys under the prefix."""
 
     lineage: str
-    """The life of its revisions, as in `CopiedTo`."""
+    """The id of the primary's revision history, as in `CopiedTo`."""
 
     def latest(self) -> CopiedTo:
         """Return the position of the last change of any key, with nothing scanned."""
 
     def has_had(self, after: CopiedTo) -> bool:
-        """Return whether the position is in this history, as far as can be told."""
+        """Return whether the position belongs to this history, as far as is known."""
 
     def keeps(self, after: CopiedTo) -> bool:
-        """Return whether all changes after the position are known."""
+        """Return whether all changes after the position are still retained."""
 
     def changes(self, after: CopiedTo) -> tuple[tuple[CopiedKey, ...], CopiedTo, bool]:
-        """Return changes of the copied keys, the position behind them, and whether there are more."""
+        """Return changes to the mirrored keys, the position after them, and whether there are
+        more."""
 
     def page(self, first: str) -> tuple[tuple[CopiedKey, ...], str | None]:
-        """Return the keys from `first` on, and the first that is left out, or None."""
+        """Return a page of keys starting at `first`, and the first key of the next page or None."""
 
 
-# --- the side in charge -----------------------------------------------------------------------------------------------
+# --- the primary side -----------------------------------------------------------------------------------------------
 
 
 def next_part(prefix: str, after: CopiedTo, epoch: int, holder: str, there: SideInCharge) -> CopyPart:
     forked = after.lineage != there.lineage or not there.has_had(after)
-    anew = forked or not there.keeps(after)
+    restart = forked or not there.keeps(after)
     changes: tuple[CopiedKey, ...] = ()
-    if not anew:
+    if not restart:
         changes, to, more = there.changes(after)
         if more or after.scanned:
             return CopyPart(after, to, epoch, holder, changes, more=more)
-    keys, following = there.page(prefix if anew else after.upto)
+    keys, following = there.page(prefix if restart else after.upto)
     latest = there.latest()
     to = CopiedTo(latest.lineage, latest.revision, 0, latest.stamp, following or "", following is None)
     return CopyPart(
-        after, to, epoch, holder, (*changes, *keys), page=True, anew=anew, forked=forked, more=following is not None
+        after, to, epoch, holder, (*changes, *keys), page=True, anew=restart, forked=forked, more=following is not None
     )
 
 
-# --- the side that follows --------------------------------------------------------------------------------------------
+# --- the following side --------------------------------------------------------------------------------------------
 
 
 def position(copy: CopyRow) -> CopiedTo:
@@ -140,8 +140,7 @@ def _at(copy: CopyRow, to: CopiedTo) -> CopyRow:
 
 
 def begun(prefix: str, source: str, here: FollowingSide) -> CopyRow:
-    """Return the row of a prefix that is followed from now on. What was written here is known to
-    nobody else."""
+    """Return the row for a new mirror. All earlier local writes count as unmirrored."""
     return _compared_anew(
         CopyRow(prefix, source, 0, 0, "", "", 0, 0, 0, "", 0, 0, 0, 0, 0, here.index, "", "", 0, 0), here
     )
@@ -150,27 +149,27 @@ def begun(prefix: str, source: str, here: FollowingSide) -> CopyRow:
 def _compared_anew(copy: CopyRow, here: FollowingSide, *, agreed: bool = False) -> CopyRow:
     for key in here.doubts(KEYS_AT_ONCE):
         here.settle(key)
-    # The stamp makes this position another one than that of an earlier beginning, to which an answer may still come.
+    # The stamp distinguishes this position from an earlier start, whose response may still arrive.
     start = CopiedTo(copy.lineage, stamp=here.index, upto=copy.prefix)
     return _at(copy, start)._replace(whole=0, had=here.count(), agreed=int(agreed), stopped="")
 
 
 def resumed(copy: CopyRow, here: FollowingSide, *, deletions: bool) -> CopyRow:
-    """Go on after a person has looked at why the copying had stopped."""
+    """Resume a stopped mirror at an operator's request."""
     return _compared_anew(copy, here, agreed=deletions) if copy.stopped or deletions else copy
 
 
 def restored(copy: CopyRow, here: FollowingSide) -> CopyRow:
-    """Follow a restore that has replaced the keys here. On the side that follows they are an older
-    copy. The side in charge may lack what it had copied."""
+    """Return the row after a restore has replaced the local keys. A follower now has stale keys; a
+    primary may lack keys that it had mirrored."""
     if copy.in_charge:
         return _at(copy, CopiedTo())._replace(whole=0)
     return _compared_anew(copy._replace(seen=here.index, since=here.index), here)
 
 
 def take(copy: CopyRow, part: CopyPart, here: FollowingSide, cluster: str = "") -> CopyRow | None:
-    """Apply a part. Returns the row with its new position, or None if the part does not fit. If the
-    other side has handed the keys over to this `cluster`, it takes charge with the last part."""
+    """Apply a chunk. Return the updated row, or None if the chunk does not match the position. If
+    the keys were handed over to this `cluster`, it becomes primary with the last chunk."""
     new = _taken(copy, part, here)
     if new is None or new.stopped or not cluster or new.holder != cluster:
         return new
@@ -185,10 +184,10 @@ def _taken(copy: CopyRow, part: CopyPart, here: FollowingSide) -> CopyRow | None
         return copy._replace(stopped=f"{old}: promote one side, or unfollow the prefix and follow it again")
     copy = copy._replace(epoch=part.epoch, holder=part.holder, trouble="", heard_at=here.now)
     if part.anew:
-        if part.forked and copy.lineage:  # the other side has lost what is only here now
+        if part.forked and copy.lineage:  # the primary has lost writes that now exist only here
             copy = copy._replace(seen=0, since=here.index)
         copy = _compared_anew(copy, here, agreed=bool(copy.agreed and not copy.revision))
-        if here.doubt_count():  # of an earlier comparison: there were too many for one command
+        if here.doubt_count():  # left from an earlier comparison: too many for one command
             return copy
     return _with_page(copy, part, here) if part.page else _with_changes(copy, part, here)
 
@@ -202,7 +201,7 @@ def _with_changes(copy: CopyRow, part: CopyPart, here: FollowingSide) -> CopyRow
 
 def _with_page(copy: CopyRow, part: CopyPart, here: FollowingSide) -> CopyRow:
     to = part.to
-    there = {one.key: one for one in part.changes}
+    there = {entry.key: entry for entry in part.changes}
     known = here.between(copy.upto, None if to.scanned else to.upto, KEYS_AT_ONCE + 1)
     if len(known) > KEYS_AT_ONCE:  # take less than the page has
         end = bytes_of(known[-1])
@@ -233,7 +232,7 @@ def _settled(copy: CopyRow, part: CopyPart, here: FollowingSide) -> CopyRow:
 
 
 def _replace(copy: CopyRow, change: CopiedKey, here: FollowingSide) -> None:
-    """Make a key as it is on the other side. What only this side knows is set aside."""
+    """Apply the primary's version of a key, and save an unmirrored local write as a conflict."""
     held = here.get(change.key)
     if (held.value if held is not None else None) != change.value:
         written = held.modify_index if held is not None else here.deleted_at(change.key) if copy.seen else 0
@@ -245,11 +244,11 @@ def _replace(copy: CopyRow, change: CopiedKey, here: FollowingSide) -> None:
         here.remove(change.key)
 
 
-# --- who is in charge -------------------------------------------------------------------------------------------------
+# --- failover -------------------------------------------------------------------------------------------------
 
 
 def promoted(copy: CopyRow, cluster: str, *, incomplete: bool = False) -> CopyRow:
-    """Put this side in charge. Raises: Refused."""
+    """Make this side the primary. Raises: Refused."""
     if copy.in_charge:
         raise Refused("conflict", f"{copy.prefix[:64]!a} is written here already")
     if not (copy.whole or incomplete):
@@ -262,8 +261,8 @@ def promoted(copy: CopyRow, cluster: str, *, incomplete: bool = False) -> CopyRo
 
 
 def claim(copy: CopyRow, name: str, lineage: str) -> YieldKeys:
-    """Return what the side in charge tells the other one: `name` is its datacenter, and `lineage`
-    the life of its revisions."""
+    """Return the new primary's announcement to its peer. `name` is the primary's datacenter, and
+    `lineage` the id of its revision history."""
     seen = position(copy) if copy.whole else CopiedTo()
     return YieldKeys(copy.prefix, name, copy.epoch, copy.holder, lineage, seen)
 
@@ -271,11 +270,12 @@ def claim(copy: CopyRow, name: str, lineage: str) -> YieldKeys:
 def yielded(
     copy: CopyRow | None, told: YieldKeys, lineage: str, here: FollowingSide, *, asks: bool = False
 ) -> CopyRow | None:
-    """Follow the other side, because it has a higher epoch. Returns None if it has not. `lineage`
-    is that of this side's revisions.
+    """Step down and follow the peer if its epoch is higher; return None for a stale announcement.
+    `lineage` identifies the local revision history.
 
-    If the other side had a whole copy, any number of keys may go without a question: what it had has
-    been deleted there, and what it never had is set aside. Below level 10 this side `asks`.
+    If the peer had a complete mirror, any number of keys may be deleted without confirmation: keys
+    it had were deleted there, and keys it never had are saved as conflicts. Below level 10 `asks`
+    is set, and confirmation is still required.
     """
     known = (copy.epoch, copy.holder) if copy is not None else (0, "")
     if (told.epoch, told.holder) <= known:
@@ -289,5 +289,7 @@ def yielded(
 
 
 def overlapping(prefix: str, others: Iterable[str]) -> str | None:
-    """Return a prefix that lies in this one, or in which this one lies."""
-    return next((one for one in others if one != prefix and (one.startswith(prefix) or prefix.startswith(one))), None)
+    """Return another prefix that contains this one or is contained in it, or None."""
+    return next(
+        (other for other in others if other != prefix and (other.startswith(prefix) or prefix.startswith(other))), None
+    )

@@ -1,7 +1,7 @@
-"""Refuses writes of keys that are copied from another datacenter.
+"""Rejects writes to keys that are mirrored from another datacenter.
 
-Every function that changes keys for a client asks here before it changes anything. What the state
-changes by itself, when a session or lock ends, leaves such keys as they are.
+Every function that changes keys for a client checks here first. Implicit changes, when a session or
+lock ends, leave such keys untouched.
 """
 
 from coordd.messages.key_bytes import byte_range
@@ -17,8 +17,8 @@ def is_copy(rows: Rows, key: str) -> bool:
 
 
 def keep_aside(rows: Rows, row: KvRow) -> None:
-    """Keep a key of a copy aside if only this side knows its value. Call this before the key gets a new
-    modify index here: with that it looks like a copied key."""
+    """Save a mirrored key as a conflict if its value exists only locally. Call this before the key
+    gets a new modify index, which would make it look mirrored."""
     copy = rows.copies.need(next(prefix for prefix in rows.copied if row.key.startswith(prefix)))
     if copy.is_only_here(row.modify_index):
         rows.kept_aside.put(AsideRow(row.key, row.modify_index, 0, row.flags, row.value))
@@ -28,7 +28,7 @@ def keep_aside(rows: Rows, row: KvRow) -> None:
 def has_copies(rows: Rows, prefix: str) -> bool:
     """Return whether another datacenter writes some of the keys with this prefix."""
     copied = rows.copied if rows.copies.count else ()
-    return any(one.startswith(prefix) or prefix.startswith(one) for one in copied)
+    return any(mirrored.startswith(prefix) or prefix.startswith(mirrored) for mirrored in copied)
 
 
 def require_own(rows: Rows, key: str) -> None:

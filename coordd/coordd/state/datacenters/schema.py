@@ -1,14 +1,15 @@
-"""The rows of copied prefixes. `schema.py` declares the tables, and `mirror_rules.py` explains them."""
+"""Row types for mirrors. `state/schema.py` declares the tables, and `mirror_rules.py` explains
+them."""
 
 from typing import NamedTuple
 
 
 class CopyRow(NamedTuple):
-    """A prefix that has to do with another datacenter."""
+    """A mirror: a prefix that is replicated from or to another datacenter."""
 
     prefix: str
     peer: str
-    """The other datacenter: where the keys come from, or came from if this side is in charge."""
+    """The remote datacenter: the primary, or the former primary if `in_charge` is set."""
     in_charge: int
     epoch: int
     holder: str
@@ -21,34 +22,34 @@ class CopyRow(NamedTuple):
     scanned: int
     """This field and the five before it are `CopiedTo`."""
     whole: int
-    """Whether the keys are as the other side had them at `revision`."""
+    """Whether the keys match the primary's at `revision`."""
     had: int
     """How many keys there were when the comparison began."""
     agreed: int
-    """Whether any number of keys may go in this comparison."""
+    """Whether this comparison may delete any number of keys."""
     seen: int
-    """The last index here of which the other side has copied everything."""
+    """The last local index that the peer has fully mirrored."""
     since: int
-    """Index at which this side stopped writing. What it wrote after `seen` is known only here."""
+    """Index at which this side stopped writing. Writes after `seen` exist only locally."""
     stopped: str
     trouble: str
     heard_at: int
     current_at: int
 
     def is_only_here(self, written: int) -> bool:
-        """Return whether the other side has never got what was written here at this index."""
+        """Return whether the local write at this index was never mirrored to the peer."""
         return self.seen < written <= self.since
 
 
 class CopyDoubtRow(NamedTuple):
-    """A key that is here, and was not on the other side when everything was compared."""
+    """A local key that the primary lacked during a full comparison."""
 
     prefix: str
     key: str
 
 
 class AsideRow(NamedTuple):
-    """A key that only this side had written, and that the other side's has replaced."""
+    """A conflict: an unmirrored local write that the primary's version replaced."""
 
     key: str
     modify_index: int

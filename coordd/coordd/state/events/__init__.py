@@ -1,1 +1,1 @@
-"""User events, and the timeline of what has happened."""
+"""User events, and the timeline of cluster changes."""

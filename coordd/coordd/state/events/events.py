@@ -33,6 +33,6 @@ def fire(rows: Rows, command: FireEvent) -> Done:
 def listed(rows: Rows, query: ListEvents, authorizer: Authorizer, accessor: str) -> Events:
     readable = visible.where(authorizer, "event", "events", "name", "fired")
     tail = f"WHERE {readable.text} AND ? IN ('', name) ORDER BY fired"
-    found = rows.events.select(tail, (*readable.values, query.name))
-    seen = (row for row in found if authorizer.allows("event", row.name, "read"))
+    events = rows.events.select(tail, (*readable.values, query.name))
+    seen = (row for row in events if authorizer.allows("event", row.name, "read"))
     return Events(tuple(EventInfo(row.fired, FireEvent(*row[1:])) for row in seen))

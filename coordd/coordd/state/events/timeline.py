@@ -1,19 +1,18 @@
-"""The timeline: what has happened to nodes, services, checks, servers, locks and keys.
+"""The timeline: a history of changes to nodes, services, checks, servers, locks and keys.
 
-A row is added while a command is applied, and the oldest rows go beyond `Limits.timeline`. The log
-can't tell as much: it says what was asked for, not what has changed, and is soon cut.
+Applying a command appends rows, and the oldest beyond `Limits.timeline` are dropped. The Raft log
+is no substitute: it records requests rather than effects, and is soon compacted.
 
-What would push out all else in a busy cluster comes from other tables: changes of keys from their
-history (`mvcc.py`), if the cluster keeps one, and who held a lock from `lock_grants`. Of locks
-the timeline has only those that were lost, because a session ended or an operator took them.
+High-volume events come from other tables: key changes from the MVCC history (`mvcc.py`), if
+enabled, and lock holders from `lock_grants`. The timeline itself records only locks lost to session
+invalidation or forced release.
 
-A row is shown to tokens that may read its subject. Everybody may know who leads, and the list of
-servers. For changes of keys a token must be allowed to read the whole prefix, as for a watch of
-etcd. The mark of a page tells when something has happened, but names nothing that is hidden.
+A row is visible to tokens that may read its subject. Leadership and membership changes are public.
+Key changes require read access to the whole prefix, like an etcd watch. A page cursor reveals when
+something happened, but no hidden names.
 
-A page has at most 500 rows, and looks at 1,000 rows, or at 10,000 changes of keys, whatever it
-finds among them. So a page may be empty and yet have a next one. Below feature level 7 the table is
-empty.
+A page has at most 500 rows and scans at most 1,000 rows or 10,000 key changes, so an empty page may
+still have a successor. Below feature level 7 the table is empty.
 """
 
 from collections.abc import Callable
@@ -45,7 +44,7 @@ _KINDS = frozenset(("node", "service", "check", "server", "lock", "key"))
 _KEYS_SEARCHED = 10_000
 _LAST = 1 << 62
 _LOOKED_AT = 1_000
-"""How many rows are looked at for one page."""
+"""Rows scanned per page."""
 _COLUMNS = ", ".join(TimelineRow._fields)
 _HOLDERS = """
     SELECT * FROM (SELECT since AS time, token, 0 AS place, name, 'taken' AS what, user, session, '' AS reason
@@ -59,7 +58,7 @@ _HOLDERS = """
         ORDER BY time DESC, entry DESC, place DESC LIMIT ?)
     ORDER BY time DESC, token DESC, place DESC, name DESC LIMIT ?"""
 _End: TypeAlias = tuple[str, int]
-"""The mark of the next page, and the time that was reached."""
+"""The cursor of the next page, and the time reached."""
 _NO_MORE: _End = "", 0
 
 
@@ -92,12 +91,13 @@ def note_leader(rows: Rows, command: NoteLeader) -> Done:
 
 
 def bring_past(rows: Rows, command: BringPast) -> Done:
-    """Add rows of another cluster before all own ones: as if entry 0 had done all of that."""
-    for place, one in enumerate(command.rows, command.first):
-        strings = (one.kind, one.node, one.service, one.name, one.what, one.text)
-        if one.kind not in _KINDS or max(map(len, strings)) > _LONGEST_BEFORE:
+    """Import another cluster's timeline. Its rows get entry 0, so they sort before all local
+    rows."""
+    for place, event in enumerate(command.rows, command.first):
+        strings = (event.kind, event.node, event.service, event.name, event.what, event.text)
+        if event.kind not in _KINDS or max(map(len, strings)) > _LONGEST_BEFORE:
             raise Refused("invalid", "a row of the timeline can't be read")
-        rows.timeline.put(TimelineRow(0, place, one.time, *strings))
+        rows.timeline.put(TimelineRow(0, place, event.time, *strings))
     _drop_old(rows)
     if command.history is not None:
         return mvcc.configure(rows, command.history)
@@ -105,7 +105,7 @@ def bring_past(rows: Rows, command: BringPast) -> Done:
 
 
 def note_servers(rows: Rows, before: Configuration, after: Configuration) -> None:
-    old, new = ({one.id: one.voter for one in of.members} for of in (before, after))
+    old, new = ({member.id: member.voter for member in configuration.members} for configuration in (before, after))
     for server in sorted({*old, *new}):
         if old.get(server) == new.get(server):
             continue
@@ -122,22 +122,22 @@ def listed(rows: Rows, query: ListTimeline, authorizer: Authorizer, accessor: st
         raise Refused("invalid", "ask for a service, a node, a lock or a key, not for several of them")
     maximum = max(1, min(query.limit, MAX_ROWS))
     if query.key is not None:
-        found = _keys(rows, query, maximum)
+        page = _keys(rows, query, maximum)
     elif query.lock is not None:
-        found = _holders(rows, query, maximum, authorizer)
+        page = _holders(rows, query, maximum, authorizer)
     else:
-        found = _events(rows, query, maximum, authorizer)
+        page = _events(rows, query, maximum, authorizer)
     clock = wall_clock.WallClock(rows)
-    shown = tuple(replace(one, time=clock(one.time)) for one in found.rows)
-    return Timeline(shown, found.next, clock(found.reached))
+    shown = tuple(replace(event, time=clock(event.time)) for event in page.rows)
+    return Timeline(shown, page.next, clock(page.reached))
 
 
 def _mark(text: str, numbers: int) -> tuple[int, ...]:
-    """Return the position behind which a page begins. Raises: Refused."""
+    """Return the position after which a page starts. Raises: Refused."""
     if not text:
         return (_LAST,) * numbers
     parts = text.split(" ", numbers)
-    if len(parts) < numbers or not all(one.isdecimal() and len(one) < 20 for one in parts[:numbers]):
+    if len(parts) < numbers or not all(part.isdecimal() and len(part) < 20 for part in parts[:numbers]):
         raise Refused("invalid", "this is not the mark of a page")
     return tuple(min(int(one), _LAST) for one in parts[:numbers])
 
@@ -151,13 +151,13 @@ def _events(rows: Rows, query: ListTimeline, maximum: int, authorizer: Authorize
         where = f"(service = ? COLLATE NOCASE OR (service = '' AND node <> '' AND EXISTS ({runs_there}))) AND "
         values = (query.service, query.service)
     window, first, end = _window(rows, "timeline", "entry", query.after, _LOOKED_AT)
-    found = rows.look(
+    matches = rows.look(
         f"SELECT {_COLUMNS} FROM timeline WHERE {where}{window} ORDER BY entry DESC, place DESC LIMIT ?",  # noqa: S608
         (*values, *first, maximum + 1 if authorizer.unrestricted else -1),
     )
     if query.service and not authorizer.allows("service", query.service, "read"):
-        found = []  # its nodes' rows would tell where it runs
-    seen = [one for one in map(TimelineRow._make, found) if _is_seen(one, authorizer)][: maximum + 1]
+        matches = []  # rows of its nodes would reveal where it runs
+    seen = [row for row in map(TimelineRow._make, matches) if _is_seen(row, authorizer)][: maximum + 1]
     shown = [
         Happening(one.time, one.entry, one.kind, one.name, one.what, one.node, one.service, one.text) for one in seen
     ]
@@ -166,14 +166,14 @@ def _events(rows: Rows, query: ListTimeline, maximum: int, authorizer: Authorize
 
 def _window(rows: Rows, table: str, entry: str, after: str, size: int) -> tuple[str, tuple[int, ...], _End]:
     last = _mark(after, 2)
-    found = rows.look(
+    boundary = rows.look(
         f"SELECT {entry}, place, time FROM {table} WHERE ({entry}, place) < (?, ?)"  # noqa: S608  texts of this module
         f" ORDER BY {entry} DESC, place DESC LIMIT 1 OFFSET ?",
         (*last, size - 1),
     )
-    first, place, time = found[0] if found else (0, 0, 0)
+    first, place, time = boundary[0] if boundary else (0, 0, 0)
     window = f"({entry}, place) < (?, ?) AND ({entry}, place) >= (?, ?)"
-    return window, (*last, first, place), (f"{first} {place}", time) if found else _NO_MORE
+    return window, (*last, first, place), (f"{first} {place}", time) if boundary else _NO_MORE
 
 
 def _is_seen(row: TimelineRow, authorizer: Authorizer) -> bool:
@@ -183,9 +183,9 @@ def _is_seen(row: TimelineRow, authorizer: Authorizer) -> bool:
 
 
 def _holders(rows: Rows, query: ListTimeline, maximum: int, authorizer: Authorizer) -> Timeline:
-    """Return who took and lost locks. A token that may read all locks with this prefix finds them
-    by their names. If there are many, or it may not, the newest rows are looked at, whatever their
-    names are. So the number of pages tells nothing about hidden names."""
+    """Return lock acquisitions and losses. If the token may read the whole prefix and there are few
+    grants, they are looked up by name. Otherwise the newest rows are scanned regardless of name, so
+    the page count reveals nothing about hidden names."""
     if not any(authorizer.allows_some(kind, "read") for kind in ("lock", "key")):
         return Timeline(())
     prefix = query.lock or ""
@@ -208,8 +208,9 @@ def _holders(rows: Rows, query: ListTimeline, maximum: int, authorizer: Authoriz
     end = _NO_MORE
     if look == len(looked) == _LOOKED_AT:
         time, token, place = last = looked[-1][:3]
-        before = [one for one in looked if one[:3] != last]
-        # The mark must not name the last ones, so they come again. If they fill the page, the rest of them is left out.
+        before = [row for row in looked if row[:3] != last]
+        # The cursor must not name the last rows, so they repeat on the next page. If they fill a
+        # page, the rest are skipped.
         end = f"{time} {token} {place + bool(before)} ", time
         looked = before or looked
     may_see = cache(lambda kind, name: name.startswith(prefix) and authorizer.allows(kind, name, "read"))
@@ -233,7 +234,7 @@ def _keys(rows: Rows, query: ListTimeline, maximum: int) -> Timeline:
     prefix = query.key or ""
     window, first, end = _window(rows, "key_events", "revision", query.after, _KEYS_SEARCHED)
     where, bounds, _ = keys_within(rows, prefix, prefix_end(prefix), column="+key")
-    found = rows.look(
+    events = rows.look(
         f"SELECT revision, place, time, key, deleted, create_index FROM key_events"  # noqa: S608
         f" WHERE {window} AND {where} ORDER BY revision DESC, place DESC LIMIT ?",
         (*first, *bounds, maximum + 1),
@@ -243,15 +244,15 @@ def _keys(rows: Rows, query: ListTimeline, maximum: int) -> Timeline:
     def shown_as(key: str, deleted: int, created: int) -> tuple[str, str]:
         """Return what happened to a key, and where it lives if it moved."""
         if deleted == mvcc.MOVED:
-            home = next((one.cluster for one in homes if key.startswith(one.prefix)), "")
+            home = next((route.cluster for route in homes if key.startswith(route.prefix)), "")
             return "moved", f"to {home or 'another cluster'}"
         return "deleted" if deleted else "written" if created else "created", ""
 
     shown = []
-    for revision, _, time, key, deleted, created in found:
+    for revision, _, time, key, deleted, created in events:
         what, text = shown_as(key, deleted, created)
         shown.append(Happening(time, revision, "key", key, what, text=text))
-    return _page(shown, maximum, lambda at: f"{found[at][0]} {found[at][1]}", end)
+    return _page(shown, maximum, lambda at: f"{events[at][0]} {events[at][1]}", end)
 
 
 def _page(shown: list[Happening], maximum: int, mark: Callable[[int], str], end: _End) -> Timeline:

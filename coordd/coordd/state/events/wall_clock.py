@@ -1,15 +1,15 @@
-"""What the wall clock showed at a replicated time.
+"""Converts replicated time to wall-clock time.
 
-The replicated time stands still while there is no leader, and catches up by one percent
-(`server/leader/state_time.py`). So each leader notes in the log how far its wall clock is ahead
-(`NoteLeader`), at the beginning of its term and when that has changed by 5 seconds. The tables keep
-the replicated time, and queries convert it.
+Replicated time stops while there is no leader, and catches up at one percent
+(`server/leader/state_time.py`). So each leader logs its wall clock's offset (`NoteLeader`) at the
+start of its term and whenever the offset changes by 5 seconds. Tables store replicated time, and
+queries convert it.
 
     replicated time 13:00, ahead 0          14:00 was 14:00
     replicated time 14:10, ahead 30 min     14:15 was 14:45
 
-Times before the first row are shown as stored: they are from a version without this table, or were
-imported as wall-clock times.
+Times before the first row are shown as stored: they predate this table, or were imported as
+wall-clock times.
 """
 
 from bisect import bisect_right
@@ -23,7 +23,7 @@ from coordd.types import Term
 
 _MAX_ROWS, _DROPPED_AT_ONCE = 1_024, 64
 _DATES = 9
-"""The feature level from which on dates are compared with what clocks show."""
+"""The first feature level at which dates are compared with wall-clock time."""
 
 
 def note(rows: Rows, term: Term, ahead: int) -> None:
@@ -44,12 +44,12 @@ def _least_significant(clock: Sequence[ClockRow]) -> list[ClockRow]:
 
 
 class WallClock:
-    """Converts replicated times, for one answer."""
+    """Converts replicated times. Create one per response."""
 
     def __init__(self, rows: Rows | Sequence[ClockRow]) -> None:
-        found = rows.clock.select("ORDER BY since") if isinstance(rows, Rows) else rows
-        self._since = [one.since for one in found]
-        self._ahead = [one.ahead for one in found]
+        offsets = rows.clock.select("ORDER BY since") if isinstance(rows, Rows) else rows
+        self._since = [offset.since for offset in offsets]
+        self._ahead = [offset.ahead for offset in offsets]
 
     def __call__(self, time: int) -> int:
         """Return the nanoseconds of the Unix epoch at this replicated time. 0 stays 0."""
@@ -58,6 +58,6 @@ class WallClock:
 
 
 def date(rows: Rows) -> int:
-    """Return the date of the entry that is being applied, for what ends at a date that somebody has
-    chosen by his own clock."""
+    """Return the wall-clock time of the current entry, to compare with expiry dates that clients
+    chose."""
     return WallClock(rows)(rows.now) if rows.feature_level >= _DATES else rows.now

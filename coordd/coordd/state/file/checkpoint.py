@@ -1,5 +1,5 @@
-"""Moves the write-ahead log of a state file into the file, over a connection of its own, beside the
-machine. What others commit meanwhile stays in the log, and SQLite does not sync then."""
+"""Checkpoints a state file's write-ahead log (WAL) on a separate connection, concurrently with the
+state machine. Concurrent commits stay in the WAL, and SQLite does not sync in that case."""
 
 import os
 import sqlite3
@@ -14,11 +14,15 @@ _GIVEN_BACK_BYTES = 16 * 1024 * 1024
 
 
 def checkpoint_file(path: Path) -> bool:
-    """Move and sync what has been committed so far. Returns False if a reader still needs a part of
-    it in the log. Raises: DiskFullError, StorageError; BusyError if no file descriptor is left, in
-    which case nothing was done."""
+    """Checkpoint and sync everything committed so far. Return False if a reader still needs part of
+    the WAL.
+
+    Raises: DiskFullError, StorageError; BusyError if no file descriptor is left, in which case
+    nothing was done.
+    """
     try:
-        # mode=rw: the file may be replaced by a snapshot meanwhile, and must not be made anew under its old name.
+        # mode=rw: a snapshot may replace the file meanwhile, and it must not be recreated under its
+        # old name.
         with closing(
             sqlite3.connect(f"{path.absolute().as_uri()}?mode=rw", uri=True, isolation_level=None)
         ) as connection:
@@ -33,10 +37,10 @@ def checkpoint_file(path: Path) -> bool:
 
 
 def shrink_wal(machine: Machine, kept: int, *, at_once: bool) -> int:
-    """Let the write-ahead log give back disk space beyond `kept`. Returns the limit of its size.
+    """Let the WAL release disk space beyond `kept`. Return its new size limit.
 
-    Call this when everything in the log has been moved: the next commit cuts the file. Use
-    `at_once` only if the disk is full: each megabyte holds up the machine for about a millisecond.
+    Call this after a complete checkpoint: the next commit truncates the file. Use `at_once` only if
+    the disk is full, since each MiB blocks the state machine for about 1 ms.
     """
     rest = 0 if at_once else log_bytes(machine) - _GIVEN_BACK_BYTES
     limit = max(kept, rest)
@@ -53,7 +57,7 @@ def log_bytes(machine: Machine) -> int:
 
 
 def owed_bytes(machine: Machine) -> int:
-    """Return by how much the state file will grow when the log is moved into it."""
+    """Return how many bytes the next checkpoint will add to the state file."""
     try:
         pages, page_bytes = (
             machine._connection.execute(f"PRAGMA {number}").fetchone()[0] for number in ("page_count", "page_size")

@@ -1,7 +1,7 @@
-"""Opens connections to a state file, and translates errors of SQLite into those of `coordd.errors`.
+"""Opens connections to a state file, and translates SQLite errors to `coordd.errors`.
 
-A full disk is the only error after which the server may wait and go on. After a failed fsync the
-kernel may have dropped what it could not write, and would report success the next time.
+A full disk is the only error that the server may wait out. After a failed fsync the kernel may have
+dropped the dirty pages, and a retry would falsely report success.
 """
 
 import sqlite3
@@ -15,26 +15,28 @@ from coordd.errors import CoorddError, DamagedError, DiskFullError, StorageError
 from coordd.processes.file_access import exists
 
 FAILURES = (sqlite3.Error, UnicodeDecodeError, msgspec.MsgspecError)
-"""What reading and writing rows may raise. UnicodeDecodeError is that of SQLite's own message about
-a damaged schema, and MsgspecError that of damaged JSON."""
+"""Errors from reading or writing rows. UnicodeDecodeError comes from SQLite's message about a
+corrupt schema, and MsgspecError from corrupt JSON."""
 GARBLED = (*FAILURES, KeyError, TypeError, ValueError)
 """Errors of a damaged file, including those that follow from missing rows and wrong values."""
 LASTING = (CoorddError, sqlite3.Error, UnicodeDecodeError, MemoryError)
-"""Errors that affect more than the present command. Any other exception is a bug of this program."""
+"""Errors that affect more than the current command. Any other exception is a bug in coordd."""
 _NO_SPACE = ("SQLITE_FULL", "SQLITE_IOERR_SHMSIZE")
 """`SQLITE_IOERR_SHMSIZE` is about the log's index, which is never synced. The disk is not failing."""
 _BUSY_SECONDS = 5.0
 _LOST = ("SQLITE_CORRUPT", "SQLITE_NOTADB", "SQLITE_ERROR", "SQLITE_IOERR_READ")
-"""Errors of a file without any state. `SQLITE_IOERR_READ` is that of reading its first page."""
+"""Errors of a file that holds no usable state. `SQLITE_IOERR_READ` comes from reading its first
+page."""
 
 
 def storage_error(error: Exception, what: str = "the replicated state", done: str = "written") -> StorageError:
-    """Return the error to raise instead of `error`. After DiskFullError nothing was changed. After
-    any other this state must not be used any more."""
+    """Translate `error`. After DiskFullError nothing was changed; after any other error the state
+    is unusable."""
     name = getattr(error, "sqlite_errorname", "")
     if name in _NO_SPACE:
         return DiskFullError(f"no space left for {what}: free some, nothing was changed")
-    # An error without a name comes from Python's module and not from SQLite: a text is no UTF-8.
+    # An error without a name comes from Python's module, not from SQLite: a string is not valid
+    # UTF-8.
     undecodable = not isinstance(error, sqlite3.Error) or (not name and "decode" in str(error))
     # All statements fit the schema, so a missing table or column means that the file is damaged.
     garbled = done == "read" and name == "SQLITE_ERROR"
@@ -64,9 +66,9 @@ def connect(path: str, cache_mib: int) -> sqlite3.Connection:
     with closed_on_error(path, connection):
         (mode,) = connection.execute("PRAGMA journal_mode").fetchone()
         if mode == "delete":
-            # The file is new or was received. All that changes now is in its first sector, which
-            # can't be written in part, so no journal is needed. One that is left by a kill would
-            # keep readers out, and one that a power cut brings back would undo later writes.
+            # The file is new or was just received. Only its first sector changes now, atomically,
+            # so no journal is needed. A journal left by a kill would block readers, and one that
+            # reappears after a power failure would undo later writes.
             connection.execute("PRAGMA journal_mode = OFF")
             if not connection.execute("PRAGMA auto_vacuum").fetchone()[0]:
                 # With this, a new file can give single pages back to a full disk
@@ -76,9 +78,8 @@ def connect(path: str, cache_mib: int) -> sqlite3.Connection:
         if mode != "wal" and path != ":memory:":
             raise StorageError(f"{path} can't be used: its file system does not allow SQLite's write-ahead log")
         connection.execute("PRAGMA synchronous = NORMAL")
-        # Sorting many rows may need more room than the page cache of a temporary table has. There
-        # may be no folder for temporary files, or no space in it, and then every server would stop
-        # at the same entry.
+        # A large sort may outgrow the page cache of a temporary table. If the temporary directory
+        # were missing or full, every server would stop at the same entry.
         connection.execute("PRAGMA temp_store = MEMORY")
         # Some builds of SQLite overwrite deleted data with zeros. That needs room for the changed
         # pages, which a full disk does not have.

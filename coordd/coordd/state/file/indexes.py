@@ -14,7 +14,7 @@ and would read all checks of the node: there may be thousands."""
 ANY_SPELLING = "lower(node || char(0) || id)"
 """Identifies a service or check regardless of case."""
 HAS_BYTES = f"key GLOB '*[{chr(BYTES)}-{chr(BYTES + 255)}]*'"
-"""Condition for a key that is no text in etcd."""
+"""Condition for a binary (non-UTF-8) etcd key."""
 LOCKED_KEY = f"session <> '' AND session NOT GLOB '{LEASE}*' AND key NOT GLOB '*/.lock'"
 """Condition for a key that is listed as locked (`kv.is_locked`)."""
 
@@ -86,8 +86,8 @@ _INDEX_ON = re.compile(r"CREATE INDEX IF NOT EXISTS (\w+) ON (\w+)")
 
 def _of_twin(sql: str) -> Iterator[str]:
     """Yield the same index for the table `restored_…`, if a restore exchanges the whole tables."""
-    found = _INDEX_ON.match(sql)
-    if found is not None and found[2] in ARCHIVED - ACCESS_CONTROL:
+    match = _INDEX_ON.match(sql)
+    if match is not None and match[2] in ARCHIVED - ACCESS_CONTROL:
         yield _INDEX_ON.sub(r"CREATE INDEX IF NOT EXISTS restored_\1 ON restored_\2", sql)
 
 

@@ -1,4 +1,4 @@
-"""Reads up to where the log was applied in a state file, such as a snapshot, without opening it."""
+"""Reads the last applied log position from a state file, such as a snapshot, without loading it."""
 
 import sqlite3
 from contextlib import closing
@@ -21,7 +21,8 @@ class Position(NamedTuple):
 
 
 def read_position(path: Path) -> Position:
-    """Read the position of a file that nobody writes. Raises: DamagedError, UnsupportedError."""
+    """Read the position of a file that is not being written. Raises: DamagedError,
+    UnsupportedError."""
     try:
         with closing(sqlite3.connect(f"{path.absolute().as_uri()}?mode=ro&immutable=1", uri=True)) as connection:
             (version,) = connection.execute("PRAGMA user_version").fetchone()

@@ -1,8 +1,7 @@
-"""Checks a state file for damage, by reading it anew from the disk while others use it.
+"""Detects corruption in a state file by rereading it from disk while it is in use.
 
-If a byte on the disk changes, those who have the page in memory don't notice, and SQLite has no
-checksums. So `Scrub` compares the digest of all rows with the stored one, and `Inspection` lets
-SQLite compare the indexes with their tables.
+SQLite has no checksums, and cached pages hide corruption on disk. `Scrub` compares each table's
+digest with the stored one, and `Inspection` has SQLite compare the indexes with their tables.
 """
 
 import sqlite3
@@ -20,21 +19,24 @@ _NOT_NOW = (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED, sqlite3.SQLITE_CANTOPEN,
 
 
 class Scrub:
-    """Verifies all tables of a file, one after the other, in slices. While one is read, what others
-    write can't be moved out of the write-ahead log, so no table may take too long."""
+    """Verifies the tables of a file incrementally, one at a time. Reading a table blocks WAL
+    checkpoints, so no table may take too long."""
 
     def __init__(self, path: Path, digests: Callable[[], Mapping[str, int]] | None = None) -> None:
-        """`digests` returns the committed digests of the tables. It is called when a table is
-        begun, in the thread that changes the file. Without it nobody may change the file."""
+        """`digests` returns the committed table digests. It is called at the start of each table,
+        in the thread that writes the file. If it is None, the file must not change."""
         self._connection: sqlite3.Connection | None = None
         self._path = path
         self._digests = digests
         self._going = self._check()
 
     def step(self, enough: Callable[[], bool]) -> str | None:
-        """Go on until `enough()` is true, which is called for each row. Returns None if there is
-        more to do, and otherwise what is wrong with the file, or "". Don't call it again after
-        that. Raises: StorageError if the file can't be read now."""
+        """Continue until `enough()`, called for each row, is true. Return None if more remains;
+        otherwise a description of the corruption, or "", after which `step` must not be called
+        again.
+
+        Raises: StorageError if the file is temporarily unreadable.
+        """
         try:
             while not enough():
                 next(self._going)
@@ -82,8 +84,8 @@ def _stored(connection: sqlite3.Connection, table: Table[tuple[str | int | bytes
 
 
 class Inspection:
-    """Lets SQLite check the structure and the indexes of a file, in C and in one thread. What
-    others write meanwhile can't be moved out of the write-ahead log."""
+    """Runs SQLite's integrity check, in C and in one thread. It blocks WAL checkpoints
+    meanwhile."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -114,5 +116,5 @@ def _fault(path: Path, error: Exception) -> str:
 
 
 def fault_of(connection: sqlite3.Connection) -> str:
-    (found,) = connection.execute("PRAGMA integrity_check(1)").fetchone()
-    return "" if found == "ok" else str(found).splitlines()[0]
+    (report,) = connection.execute("PRAGMA integrity_check(1)").fetchone()
+    return "" if report == "ok" else str(report).splitlines()[0]

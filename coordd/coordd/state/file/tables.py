@@ -1,18 +1,17 @@
-"""The one layer between the state and SQLite: reads and writes of rows.
+"""The row layer between the state and SQLite: a write-back cache with checksums.
 
-The changes of a batch are collected in memory, and go to SQLite together:
+A batch's changes are buffered in memory and written together:
 
-- `get`, `put` and `delete` work on the changes and on a cache of clean rows.
-- `flush` writes the changes with two statements, and brings `digest` up to date.
-- `select` and its like flush first, which takes as long as ten changes. Who asks often says by
-  `among` which rows count: then a flush is needed only if one of those changed.
-- After a rollback the owner calls `forget`, and rows are read from the file again.
+- `get`, `put` and `delete` use the buffered changes and a cache of clean rows.
+- `flush` writes the changes with two statements, and updates `digest`.
+- `select` and similar methods flush first, which costs as much as ten changes. Frequent callers
+  pass the predicate `among`, so that a flush happens only if a matching row changed.
+- After a rollback the owner calls `forget`, and rows are reread from the file.
 
-To undo a part of a batch, the owner calls `mark` and sets a savepoint, and later calls `keep`, or
-goes back to the savepoint and calls `undo`.
+To undo part of a batch, the owner calls `mark` and sets a savepoint. Later it calls `keep`, or
+rolls back to the savepoint and calls `undo`.
 
-Each row is stored with a checksum, and a row that does not fit it is never returned: a disk may
-have changed it.
+Each row is stored with a checksum. A row that fails it is corrupt and is never returned.
 """
 
 import sqlite3
@@ -32,14 +31,14 @@ Key: TypeAlias = tuple[SqlValue, ...]
 Row = TypeVar("Row", bound=tuple[SqlValue, ...])
 
 MODULUS = 1 << 128
-"""A table's digest is the sum of a hash for each row, modulo this. So it does not depend on their
-order, and is known after each batch. Two servers with the same digest hold the same rows."""
+"""A table's digest is the sum of its row hashes modulo this, so it is order-independent and can be
+updated incrementally. Two servers with the same digest hold the same rows."""
 _CHECKSUM = (1 << 63) - 1
 """The part of a row's hash that SQLite keeps as an integer."""
 CACHED_ROWS = 16_384
 """Clean rows that are kept for each table."""
 CACHED_VALUE_BYTES = 2_048
-"""Of rows whose last column (the value of a key) is longer, only the last one is kept."""
+"""Only one row whose last column (a key's value) is longer than this is cached: the most recent."""
 READ_AT_ONCE = 32
 _WORTH_ONE_STATEMENT = 4
 _columns_of = cache(get_type_hints)
@@ -48,7 +47,7 @@ _SQL_TYPES = {str: "TEXT", int: "INTEGER", bytes: "BLOB"}
 
 
 class Table(Generic[Row]):
-    """The rows of one kind, as NamedTuples. `digest` is that of the last flush."""
+    """A table of NamedTuple rows. `digest` is current as of the last flush."""
 
     def __init__(
         self,
@@ -59,8 +58,8 @@ class Table(Generic[Row]):
         key: int,
         stands_for: str = "",
     ) -> None:
-        """`touched` gets each table that changes. `stands_for` names the table that can take over
-        these rows."""
+        """The table adds itself to `touched` when it changes. For a staging table, `stands_for`
+        names the live table."""
         self.name = name
         self.row = row
         self.columns = _columns_of(row)
@@ -93,11 +92,12 @@ class Table(Generic[Row]):
         self._by_first: dict[SqlValue, list[Key]] = {}
         """The keys of the first `_filed_count` changes, by their first column."""
         self._cache: dict[Key, tuple[Row | None, int]] = {}
-        """Clean rows with their hashes, and None for a deleted one: a freed lock is soon asked for."""
+        """Clean rows with their hashes. Deleted rows are cached as None, since a released lock is
+        soon requested again."""
         self._absent: Key = ()
-        """The key for which the last look found no row. Who makes a row has just looked for it."""
+        """The key of the last lookup miss. An insert usually follows a miss for the same key."""
         self._large: Key = ()
-        """The key of the one row with a large value in the cache: who changes it has just read it."""
+        """The key of the only cached row with a large value. An update usually follows a read."""
         self._marked = False
         self._at_mark = (0, 0)
         self._written: set[Key] = set()
@@ -116,19 +116,18 @@ class Table(Generic[Row]):
         return row
 
     def read_ahead(self, keys: Iterable[SqlValue]) -> bool:
-        """Read rows into the cache that are about to be asked for, `READ_AT_ONCE` at most. Their
-        keys must have one column.
+        """Prefetch up to `READ_AT_ONCE` rows with single-column keys into the cache.
 
-        One statement for all takes half the time of one for each. Returns False if that helped with
-        less than half of the rows, because they are new or have large values.
+        One statement for all takes half the time of one per row. Return False if at most half of
+        the rows were cached, because the others are new or have large values.
         """
         wanted = [key for key in keys if (key,) not in self._cache and (key,) not in self.changed]
         if len(wanted) < _WORTH_ONE_STATEMENT:
             return True
         same = wanted[-1:] * (READ_AT_ONCE - len(wanted))
         rows = self._read(self._get_many, [*wanted, *same])
-        for found in rows:
-            row, hashed = self._verified(found)
+        for stored in rows:
+            row, hashed = self._verified(stored)
             self._keep(row[:1], row, hashed)
         return 2 * len(rows) > len(wanted)
 
@@ -147,7 +146,7 @@ class Table(Generic[Row]):
             self.count += 1
 
     def add(self, row: Row) -> None:
-        """Add a row whose key is surely new. Nothing is looked up."""
+        """Insert a row whose key is known to be new, without a lookup."""
         self.changed[row[: self._width]] = row, 0
         self._absent = ()
         self._touched[self] = None
@@ -167,7 +166,7 @@ class Table(Generic[Row]):
         if not self.count:
             return []
         self._flush_for(among, parameters)
-        return [self._verified(found)[0] for found in self._read(f"{self._select} {tail}", parameters)]
+        return [self._verified(stored)[0] for stored in self._read(f"{self._select} {tail}", parameters)]
 
     def column(
         self, name: str, tail: str, parameters: Sequence[SqlValue] = (), among: Callable[[Row], bool] | None = None
@@ -200,21 +199,21 @@ class Table(Generic[Row]):
             raise storage_error(error, f"table {self.name} of the replicated state", "read") from error
 
     def twin(self, name: str) -> "Table[Row]":
-        """Return another table for the same kind of rows, which can take this one's place."""
+        """Return a staging table with the same row type, which can replace this one."""
         return Table(self._connection, self._touched, name, self.row, self._width, stands_for=self.name)
 
     def exchange(self, twin: "Table[Row]") -> None:
         """Exchange all rows with the twin, however many there are. Both must have the same indexes."""
         self.flush()
         twin.flush()
-        aside = f"{self.name}_aside"
-        for table, name in ((self.name, aside), (twin.name, self.name), (aside, twin.name)):
+        temporary = f"{self.name}_aside"
+        for table, name in ((self.name, temporary), (twin.name, self.name), (temporary, twin.name)):
             self._connection.execute(f"ALTER TABLE {table} RENAME TO {name}")
         (self.count, self.digest), (twin.count, twin.digest) = (twin.count, twin.digest), (self.count, self.digest)
-        for one in (self, twin):
-            self._touched[one] = None
-            one._cache, one._absent = {}, ()
-            one._replaced = one._marked
+        for swapped in (self, twin):
+            self._touched[swapped] = None
+            swapped._cache, swapped._absent = {}, ()
+            swapped._replaced = swapped._marked
 
     def clear(self) -> None:
         """Delete all rows. Only for tables that are never large."""
@@ -237,8 +236,8 @@ class Table(Generic[Row]):
         """Delete rows in the order of their keys, until `maximum` are gone or `goes` is false of one."""
         self.flush()
         order = ", ".join(list(self.columns)[: self._width])
-        for found in self._connection.execute(f"{self._select} ORDER BY {order} LIMIT ?", (maximum,)):
-            row, hashed = self._verified(found)
+        for stored in self._connection.execute(f"{self._select} ORDER BY {order} LIMIT ?", (maximum,)):
+            row, hashed = self._verified(stored)
             if not goes(row):
                 break
             self.changed[row[: self._width]] = None, hashed
@@ -246,9 +245,9 @@ class Table(Generic[Row]):
         self._touched[self] = None
 
     def rows(self) -> Iterator[Row]:
-        """Yield all rows as they stand in the file. Raises: DamagedError."""
-        for found in self._connection.execute(self._select):
-            yield self._verified(found)[0]
+        """Yield all rows as stored in the file. Raises: DamagedError."""
+        for stored in self._connection.execute(self._select):
+            yield self._verified(stored)[0]
 
     def flush(self) -> None:
         """Write the changes into the open transaction."""
@@ -295,7 +294,8 @@ class Table(Generic[Row]):
         return False
 
     def digest_with(self, rows: Iterable[Row]) -> int:
-        """Return the digest that there would be with these rows. Nothing is written."""
+        """Return the digest that the table would have after putting these rows. Nothing is
+        written."""
         digest = self.digest
         for row in rows:
             key = row[: self._width]
@@ -304,7 +304,7 @@ class Table(Generic[Row]):
         return digest % MODULUS
 
     def mark(self) -> None:
-        """Remember this moment, to which `undo` can return. There is one mark at a time."""
+        """Set the point to which `undo` returns. There is one mark at a time."""
         self.flush()
         self._marked = True
         self._at_mark = self.count, self.digest
@@ -333,10 +333,10 @@ class Table(Generic[Row]):
         return sum(self.hashes()) % MODULUS
 
     def hashes(self) -> Iterator[int]:
-        """Yield the hashes of the rows as they stand in the file, and 0 for a damaged one."""
-        for found in self._connection.execute(self._select):
-            hashed = self._hash(found[:-1])
-            yield hashed if hashed & _CHECKSUM == found[-1] else 0
+        """Yield the hashes of the rows as stored in the file, and 0 for a corrupt row."""
+        for stored in self._connection.execute(self._select):
+            hashed = self._hash(stored[:-1])
+            yield hashed if hashed & _CHECKSUM == stored[-1] else 0
 
     def _read(self, sql: str, parameters: Sequence[SqlValue]) -> list[tuple[Any, ...]]:
         try:
@@ -345,7 +345,7 @@ class Table(Generic[Row]):
             raise storage_error(error, f"table {self.name} of the replicated state", "read") from error
 
     def _replaced_by(self, key: Key, row: Row | None) -> Row | None:
-        """Change the row under this key, and return the one before."""
+        """Replace the row under this key, and return the previous row."""
         known = self.changed.get(key) or self._cache.get(key)
         if known is None and key != self._absent:
             known = self._fetch(key)
@@ -360,11 +360,11 @@ class Table(Generic[Row]):
     def _fetch(self, key: Key) -> tuple[Row, int] | None:
         if not self.count or key == self._absent:
             return None
-        found = self._read(self._get, key)
-        if not found:
+        matches = self._read(self._get, key)
+        if not matches:
             self._absent = key
             return None
-        known = self._verified(found[0])
+        known = self._verified(matches[0])
         self._keep(key, *known)
         return known
 
@@ -385,7 +385,7 @@ class Table(Generic[Row]):
             cache.pop(self._large, None)
             self._large = key
         if len(cache) >= CACHED_ROWS:
-            # Many at once: whoever looks for the first one in a dict passes all that were dropped before.
+            # Evict in bulk: finding a dict's first key skips over all previously deleted slots.
             for oldest in list(islice(cache, 1 + CACHED_ROWS // 16)):
                 del cache[oldest]
         cache[key] = row, hashed

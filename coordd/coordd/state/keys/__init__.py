@@ -1,1 +1,1 @@
-"""Keys and values, their history, and transactions."""
+"""The key-value store, its MVCC history, and transactions."""

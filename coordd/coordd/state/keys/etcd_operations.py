@@ -1,7 +1,7 @@
-"""Reads and changes of keys with etcd's semantics (`messages/keyspace.py`).
+"""Key operations with etcd's semantics (`messages/keyspace.py`).
 
-An operation first decides which branches of a transaction are taken, and checks that everything in
-them is possible. Then it makes the changes. So one that is refused has changed nothing.
+An operation first resolves which transaction branches are taken and validates them, and only then
+writes. So a refused operation has changed nothing.
 
 Types are compared with `is`, because `isinstance` takes ten times as long for a Struct of another
 type.
@@ -46,7 +46,7 @@ from coordd.state.topics import Topic, topic_to_watch
 from coordd.types import Index
 
 _MAX_IN_ALL = 1024
-"""How many operations and comparisons all branches may have."""
+"""Maximum operations and comparisons across all branches."""
 _MAX_DEPTH, _MAX_DEPTH_BELOW_11 = 64, 8
 """How deep transactions may be nested. The limit stays well within Python's recursion limit."""
 _MAX_PREVIOUS_BYTES = 4 << 20
@@ -55,7 +55,8 @@ _MAX_LOOKED_AT = 100_000
 _MAX_COMPARED_BYTES, _MAX_REPLACED_BYTES = 64 << 20, 256 << 20
 """Size of the values that one operation compares or sorts by, and of those that it replaces."""
 _MAX_PASSED_BYTES = 1 << 30
-"""Size of the values in all ranges of a transaction. To find their ends takes SQLite up to 1 s."""
+"""Maximum size of the values in a transaction's ranges. Scanning past them takes SQLite up to 1
+s."""
 _COLUMNS: dict[str, tuple[str, int | str | None]] = {
     "version": ("version", 0),
     "create": ("create_index", 0),
@@ -63,7 +64,7 @@ _COLUMNS: dict[str, tuple[str, int | str | None]] = {
     "value": ("value", None),
     "lease": ("session", ""),
 }
-"""The column of each attribute, and what counts for a missing key. With None a comparison is false."""
+"""Each attribute's column, and its value for a missing key. None makes the comparison false."""
 _READING = frozenset((ReadRange, Compare))
 _OPERATORS: dict[str, Callable[[Any, Any], Any]] = {"=": eq, "!=": ne, ">": gt, "<": lt}
 
@@ -107,7 +108,7 @@ def _run_whole(rows: Rows, operation: Operation, index: Index) -> KvOutcome:
 
 
 def topics(operation: Operation) -> tuple[Topic, ...]:
-    return tuple(sorted({topic_to_watch(one.key, one.end) for one in parts(operation) if type(one) is not Put}))
+    return tuple(sorted({topic_to_watch(part.key, part.end) for part in parts(operation) if type(part) is not Put}))
 
 
 def only_reads(operation: Operation) -> bool:
@@ -130,20 +131,20 @@ def _check_form(rows: Rows, operation: Operation) -> None:
 def _check_work(rows: Rows, operation: Operation) -> None:
     """Raises: Refused if the ranges are too large, whichever branch will be taken."""
     keys, size, passed = _MAX_LOOKED_AT, _MAX_COMPARED_BYTES, _MAX_PASSED_BYTES
-    for one in parts(operation):
-        if type(one) is Put:
+    for part in parts(operation):
+        if type(part) is Put:
             continue
-        tables = ["kv"] if one.end is not None or _compares_values(one) else []
-        if type(one) is ReadRange and one.revision:
+        tables = ["kv"] if part.end is not None or _compares_values(part) else []
+        if type(part) is ReadRange and part.revision:
             tables.append("key_events")
         if not tables:
             continue
-        where, bounds, _ = keys_within(rows, one.key, one.end, rows.kv)
+        where, bounds, _ = keys_within(rows, part.key, part.end, rows.kv)
         for table in tables:
             sql = f"SELECT count(*), total(size) FROM (SELECT length(value) AS size FROM {table} WHERE {where} LIMIT ?)"  # noqa: S608
-            ((count, found),) = rows.look(sql, (*bounds, keys + 1 if type(operation) is Choice else -1))
-            keys -= count if one.end is not None or table != "kv" else 0
-            size -= found if rows.feature_level >= 7 and (type(one) is Compare or _compares_values(one)) else 0
+            ((count, value_bytes),) = rows.look(sql, (*bounds, keys + 1 if type(operation) is Choice else -1))
+            keys -= count if part.end is not None or table != "kv" else 0
+            size -= value_bytes if rows.feature_level >= 7 and (type(part) is Compare or _compares_values(part)) else 0
             if keys < 0 and type(operation) is Choice:
                 raise Refused(
                     "invalid",
@@ -153,7 +154,7 @@ def _check_work(rows: Rows, operation: Operation) -> None:
                 raise Refused(
                     "invalid", f"more than {_MAX_COMPARED_BYTES >> 20} MiB would be compared: ask for less at once"
                 )
-            passed -= found if rows.feature_level >= 7 else 0
+            passed -= value_bytes if rows.feature_level >= 7 else 0
             if passed < 0 and type(operation) is Choice:
                 raise Refused(
                     "invalid",
@@ -170,9 +171,9 @@ def _check_depth(choice: Choice, depth: int, max_depth: int) -> None:
         raise Refused("invalid", f"more than {MAX_OPERATIONS} operations or comparisons in one list of a transaction")
     if depth > max_depth:
         raise Refused("invalid", f"more than {max_depth} transactions inside each other")
-    for one in chain(choice.success, choice.failure):
-        if type(one) is Choice:
-            _check_depth(one, depth + 1, max_depth)
+    for nested in chain(choice.success, choice.failure):
+        if type(nested) is Choice:
+            _check_depth(nested, depth + 1, max_depth)
 
 
 def _changed(rows: Rows, operation: Operation) -> tuple[set[str], _Ranges]:
@@ -211,7 +212,7 @@ def _resolved(rows: Rows, operation: Operation) -> _Step:
         return operation
     succeeded = all(_holds(rows, compare) for compare in operation.compare)
     taken = operation.success if succeeded else operation.failure
-    return _Taken(succeeded, tuple(_resolved(rows, one) for one in taken))
+    return _Taken(succeeded, tuple(_resolved(rows, nested) for nested in taken))
 
 
 def _holds(rows: Rows, compare: Compare) -> bool:
@@ -235,8 +236,8 @@ def _holds(rows: Rows, compare: Compare) -> bool:
 
 def _leaves(step: _Step) -> Iterator[ReadRange | Put | DeleteRange]:
     if type(step) is _Taken:
-        for one in step.operations:
-            yield from _leaves(one)
+        for nested in step.operations:
+            yield from _leaves(nested)
     else:
         yield step
 
@@ -245,22 +246,22 @@ def _require_possible(rows: Rows, operations: list[ReadRange | Put | DeleteRange
     """Raises: Refused if one of the operations is impossible, or if they change or return too much."""
     attached: dict[str, int] = {}
     deleted = shown = replaced = 0
-    for one in operations:
-        if type(one) is ReadRange:
-            check_revision(position(rows), one.revision)
+    for operation in operations:
+        if type(operation) is ReadRange:
+            check_revision(position(rows), operation.revision)
             continue
-        if type(one) is Put:
-            old = _check_put(rows, one)
+        if type(operation) is Put:
+            old = _check_put(rows, operation)
             size = len(old.value) if old is not None else 0
-            shown += size if one.previous else 0
+            shown += size if operation.previous else 0
             _check_replaced(rows, replaced := replaced + size)
-            if one.lease and (old is None or old.session != one.lease):
-                attached[one.lease] = attached.get(one.lease, 0) + 1
+            if operation.lease and (old is None or old.session != operation.lease):
+                attached[operation.lease] = attached.get(operation.lease, 0) + 1
             continue
-        require_own_range(rows, one.key, one.end)
-        where, bounds, _ = keys_within(rows, one.key, one.end, rows.kv)
+        require_own_range(rows, operation.key, operation.end)
+        where, bounds, _ = keys_within(rows, operation.key, operation.end, rows.kv)
         deleted += rows.kv.scalar("count(*)", f"WHERE {where}", bounds)
-        if one.previous:
+        if operation.previous:
             key_size = "length(CAST(key AS BLOB))" if rows.feature_level >= 11 else "0"
             shown += rows.kv.scalar(f"sum(length(value) + {key_size} + {PAIR_BYTES})", f"WHERE {where}", bounds)
         _check_replaced(rows, replaced := replaced + rows.kv.scalar("sum(length(value))", f"WHERE {where}", bounds))

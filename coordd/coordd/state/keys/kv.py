@@ -59,8 +59,8 @@ def put(rows: Rows, command: KvPut) -> Done:
 
 
 def check_pair(rows: Rows, key: str, value: bytes, maximum: int = 0) -> None:
-    """Raises: Refused if key or value is too long, or etcd's clients would take the key for another
-    one. `maximum` is the limit of the value, or 0 for Consul's."""
+    """Raises: Refused if the key or value is too long, or etcd clients would read the key as a
+    different one. `maximum` is the value size limit, or 0 for Consul's."""
     maximum = maximum or rows.limits.value_bytes
     size = len(key.encode())
     if not size or "\0" in key or (size > rows.limits.key_bytes_below_3 and size > longest_key(rows)):
@@ -80,8 +80,8 @@ def longest_key(rows: Rows) -> int:
 
 
 def write(rows: Rows, command: KvPut, old: KvRow | None, session: str, lock_index: int, *, always: bool = False) -> int:
-    """Write the row, and return the key's new version. With `always` it is a change even if nothing
-    differs."""
+    """Write the row, and return the key's new version. With `always`, even an identical put counts
+    as a change."""
     index, flags = rows.index, signed(command.flags)
     key, value = command.key, command.value
     if session != (old.session if old else ""):
@@ -90,7 +90,7 @@ def write(rows: Rows, command: KvPut, old: KvRow | None, session: str, lock_inde
     if old is None:
         if rows.key_history.count:
             mvcc.note(rows, key, None)
-        rows.topics.delete(KV, key)  # the tombstone, if any: the new life's index is higher
+        rows.topics.delete(KV, key)  # drop any tombstone: the new key has a higher index
         rows.kv.put(KvRow(key, flags, index, index, lock_index, 1, session, value))
         rows.changes.add((KV, key))
         return 1
@@ -109,15 +109,15 @@ def write(rows: Rows, command: KvPut, old: KvRow | None, session: str, lock_inde
 def _lock_terms(rows: Rows, command: KvPut, old: KvRow | None) -> tuple[str, int] | None:
     """Return the session and lock index that a conditional put leaves, or None if its condition
     does not hold."""
-    given = [condition for condition in (command.cas, command.acquire, command.release) if condition is not None]
-    if len(given) > 1:
+    conditions = [condition for condition in (command.cas, command.acquire, command.release) if condition is not None]
+    if len(conditions) > 1:
         raise Refused("invalid", "conflicting conditions: give at most one of cas, acquire and release")
     holder, lock_index = (old.session, old.lock_index) if old else ("", 0)
     if command.cas is not None:
         if rows.feature_level >= 4 and command.flags == SEMAPHORE_FLAGS and _is_delayed(rows, command.key):
             return None
         return (holder, 0) if command.cas == (old.modify_index if old else 0) else None
-    if not given[0]:
+    if not conditions[0]:
         raise Refused("invalid", "missing session")
     if command.release is not None:
         return ("", lock_index) if holder == command.release else None
@@ -175,7 +175,7 @@ def delete_tree(rows: Rows, command: KvDeleteTree) -> Done:
 
 
 def remove(rows: Rows, key: str, *, moved: bool = False) -> None:
-    """Delete a key that exists. `moved` tells that it lives in another cluster now."""
+    """Delete an existing key. `moved` means that another Raft group now owns it."""
     session = ""
     if rows.key_history.count:  # without a history there are no claims
         row = rows.kv.need(key)
@@ -194,9 +194,9 @@ def remove(rows: Rows, key: str, *, moved: bool = False) -> None:
 
 
 def release_session(rows: Rows, session: str, behavior: str, until: int, *, early: bool = False) -> int:
-    """Release or delete the keys of a session that has ended. Returns how many there were. Nobody
-    can lock them before `until`, unless that is 0. With `early` nobody gets the session's places in
-    semaphores before that either."""
+    """Release or delete the keys of an invalidated session, and return their number. The keys can't
+    be locked before `until`, unless it is 0. With `early`, the same delay applies to the session's
+    semaphore slots."""
     held = rows.kv.column("key", "WHERE session <> '' AND session = ? ORDER BY key", (session,))
     for row in rows.kv.need_each(held):
         if is_locked(row.key, session):
@@ -214,8 +214,8 @@ def release_session(rows: Rows, session: str, behavior: str, until: int, *, earl
 
 
 def lasts(rows: Rows, key: str, session: str) -> bool:
-    """Return whether the key stays when the session that holds it ends. `session` may have held it
-    earlier and be gone: then the key itself tells."""
+    """Return whether the key outlives the session that holds it. If `session` is already gone,
+    return whether the key still exists."""
     if not session:
         return True
     row = rows.sessions.get(session)
@@ -223,7 +223,7 @@ def lasts(rows: Rows, key: str, session: str) -> bool:
 
 
 def _delay_semaphore(rows: Rows, key: str, until: int) -> None:
-    """Close the semaphore until everybody who had a place in it must know that it is lost."""
+    """Block the semaphore until all former holders must have noticed that they lost their slots."""
     before = rows.kv_delays.get(key)
     rows.kv_delays.put(KvDelayRow(key, max(until, before.delayed_until if before else 0)))
 
@@ -245,7 +245,7 @@ def clear_session(rows: Rows, row: KvRow) -> None:
 
 
 def _note_holder(rows: Rows, key: str, session: str) -> None:
-    """Wake who waits for the list of locked keys."""
+    """Wake the watchers of the list of locked keys."""
     if rows.feature_level >= 7 and is_locked(key, session):
         rows.touch("locked-keys")
 
@@ -256,7 +256,7 @@ def is_locked(key: str, session: str) -> bool:
 
 
 def drop_due_delays(rows: Rows) -> None:
-    """Forget lock delays that are over, a limited number at a time."""
+    """Delete a bounded number of expired lock delays."""
     limit = rows.chunk
     for row in rows.kv_delays.select("WHERE delayed_until <= ? ORDER BY delayed_until, key LIMIT ?", (rows.now, limit)):
         rows.kv_delays.delete(row.key)

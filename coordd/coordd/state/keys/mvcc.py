@@ -1,14 +1,14 @@
-"""The history of keys: every change is kept as an event, for some time.
+"""MVCC for keys, as an undo log: every change is retained for a while as an event.
 
-An event contains the key as it was *before* the change: after put x=1 and put x=2 there are the
-events "x did not exist" and "x was 1". What a change has written stands in the next event of the
-key, or in the key itself. So an earlier state is the present one with the later changes undone, the
-oldest events can be deleted without further work, and switching the history on copies no keys.
+An event holds the key as it was *before* the change: put x=1 and put x=2 produce "x did not exist"
+and "x was 1". The value written is in the key's next event, or in the key itself. So a past
+revision is the current state with later changes undone, the oldest events can simply be deleted,
+and enabling the history copies no keys.
 
-States before `compacted` can't be read. Events before `begins` are incomplete, so a client that
-follows a range can start there, or earlier if nothing in the range has changed in between.
-Compacted events are kept until they are a minute old, unless the limits are lower: no client misses
-an event that is on its way. Old events are deleted when new ones are added.
+Revisions before `compacted` can't be read. Events before `begins` are incomplete, so a watch can
+start earlier only if its range did not change in between. Compacted events are retained until they
+are a minute old, unless the limits are lower, so that no watcher misses an event in flight. Adding
+events deletes old ones.
 """
 
 from coordd.access.authorizer import Authorizer
@@ -23,7 +23,7 @@ from coordd.state.topics import KV
 DELETED, MOVED = 1, 2
 _KEYS = "keys"
 _LOOK_EVERY, _DROPPED_AT_ONCE = 256, 512
-"""After how many events old ones are looked for, and how many are deleted at most."""
+"""How many events are added between cleanups, and the most that one cleanup deletes."""
 _MIN_KEEP_NS = 60 * 10**9
 _EVENT_BYTES = 128
 _LONGEST_MS = 1 << 40
@@ -116,7 +116,8 @@ def compact(rows: Rows, command: CompactHistory) -> Done:
 
 
 def position(rows: Rows) -> KeyHistoryRow:
-    """Return the extent of the history. Raises: Refused if the history is off."""
+    """Return the current revision and compaction state. Raises: Refused if the history is
+    disabled."""
     at = rows.key_history.get(_KEYS) if rows.key_history.count else None
     if at is None or not at.enabled:
         raise Refused("no-history", "the cluster keeps no history of keys: `coordctl operator history on` begins one")

@@ -1,4 +1,4 @@
-"""Reads ranges of keys as they were at a revision, and the events after one (`mvcc.py`)."""
+"""MVCC reads: key ranges at a revision, and the events after a revision (`mvcc.py`)."""
 
 from collections import deque
 from collections.abc import Generator, Iterator
@@ -25,7 +25,7 @@ PAIR_BYTES = 256
 _UNSENT_VALUE_DIVISOR = 16
 """A value that `keys_only` leaves out counts with this fraction of its size, because it is still read."""
 _SEARCHED_AT_ONCE = 10_000
-"""How many events are searched for those of the range, for one page."""
+"""Events scanned per page."""
 _MAX_EVENTS = 1_000
 _FEW_EVENTS = 1_000
 """If there are fewer later events, all are searched for those of a range, without the index by key."""
@@ -50,13 +50,13 @@ class _Source(NamedTuple):
 
 
 class Room:
-    """How much an answer may still grow."""
+    """The remaining size budget of a response."""
 
     def __init__(self) -> None:
         self.left = _ROOM_BYTES
 
     def has(self, size: int) -> bool:
-        """Return whether another item fits, and take its room. The first item always fits."""
+        """Charge an item to the budget, and return whether it fits. The first item always fits."""
         first, self.left = self.left == _ROOM_BYTES, self.left - PAIR_BYTES - size
         return first or self.left >= 0
 
@@ -129,11 +129,11 @@ def _count(rows: Rows, read: ReadRange, is_past: bool) -> int:
 
 
 def _listed(rows: Rows, read: ReadRange, sources: tuple[_Source, ...], maximum: int) -> Generator[tuple[Any, ...]]:
-    """Yield the key of each pair in the requested order, and its event or 0 if the sources are
-    two. In the order of keys SQLite merges them, and reads no more than is consumed."""
+    """Yield each key in the requested order; with two sources, also its event or 0. When ordering
+    by key, SQLite merges the sources lazily."""
     bounds = [(sql, bound) for name, sql in _BOUNDS if (bound := getattr(read, name))]
     more = "".join(f" AND {sql}" for sql, _ in bounds)
-    parts, given = list[str](), list[SqlValue]()
+    parts, parameters = list[str](), list[SqlValue]()
     first, down = _COLUMNS.get(read.by), "DESC" if read.descending else ""
     for table, where, values, in_order in sources:
         shown = "key"
@@ -141,13 +141,13 @@ def _listed(rows: Rows, read: ReadRange, sources: tuple[_Source, ...], maximum: 
             event = "0 AS revision, 0 AS place" if table == "kv" else "revision, place"
             shown = f"key, {event}, {in_order} AS in_order" + (f", {first} AS first" if first else "")
         parts.append(f"SELECT {shown} FROM {table} WHERE {where}{more}")  # noqa: S608
-        given += [*values, *(bound for _, bound in bounds)]
+        parameters += [*values, *(bound for _, bound in bounds)]
     sql, in_order = " UNION ALL ".join(parts), "in_order" if len(sources) > 1 else sources[0].in_order
     if first and len(sources) > 1:
         sql, first = f"SELECT key, revision, place FROM ({sql})", "first"  # noqa: S608
     order = f"{first} {down}, {in_order}" if first else f"{in_order} {down}"
     rows.flush()
-    return rows.kv.iterate(f"{sql} ORDER BY {order} LIMIT ? OFFSET ?", (*given, maximum, read.skip))
+    return rows.kv.iterate(f"{sql} ORDER BY {order} LIMIT ? OFFSET ?", (*parameters, maximum, read.skip))
 
 
 def _sources(rows: Rows, read: ReadRange, is_past: bool) -> tuple[_Source, ...]:
@@ -190,30 +190,30 @@ def _later_events(rows: Rows, read: ReadRange) -> Keys:
 
 def events(rows: Rows, query: ListKvEvents, authorizer: Authorizer, accessor: str) -> KvEvents:
     at = position(rows)
-    first = query.revision if query.place else query.revision + 1  # with a place that revision has more to show
+    first = query.revision if query.place else query.revision + 1  # a nonzero `place` resumes within the revision
     if first < at.begins and _changed_before(rows, query, at.begins) >= first:
         raise CompactedError(
             f"the changes behind revision {query.revision} are not kept any more: read the keys, then follow them from"
             f" revision {at.begins} on",
             str(at.begins),
         )
-    found, end = _found(rows, query)
+    matches, end = _found(rows, query)
     room, shown = Room(), list[KvEvent]()
-    for revision, place, key, deleted in found:
+    for revision, place, key, deleted in matches:
         event = _event(rows, revision, place, key, deleted, query.previous)
         before = event.previous
         if not room.has(len(event.pair.value) + (len(before.value) if before is not None else 0)):
             break
         shown.append(event)
-    if len(shown) < len(found):
-        end = found[len(shown) - 1][:2]
+    if len(shown) < len(matches):
+        end = matches[len(shown) - 1][:2]
     reached = end or (at.revision, 0)
     more = end is not None
     return KvEvents(tuple(shown), *reached, more, at.compacted, rows.index, rows.restored_at, rows.cluster_id())
 
 
 def _found(rows: Rows, query: ListKvEvents) -> tuple[list[tuple[int, int, str, int]], tuple[int, int] | None]:
-    """Return the events for one page, and up to where was searched, or None at the end."""
+    """Return one page of events, and the position scanned up to, or None at the end."""
     behind = "(revision, place) > (?, ?)" if query.place else "revision > ?"
     since: tuple[SqlValue, ...] = (query.revision, query.place) if query.place else (query.revision,)
     column = "key"
@@ -228,14 +228,14 @@ def _found(rows: Rows, query: ListKvEvents) -> tuple[list[tuple[int, int, str, i
     else:
         last = []
     where, bounds, _ = keys_within(rows, query.key, query.end, column=column)
-    found = rows.look(
+    matches = rows.look(
         f"SELECT revision, place, key, deleted FROM key_events WHERE {behind} AND {where}"  # noqa: S608
         f" ORDER BY revision, place LIMIT {_MAX_EVENTS + 1}",
         (*since, *bounds),
     )
-    if len(found) > _MAX_EVENTS:
-        return found[:-1], found[-2][:2]
-    return found, last[0] if last else None
+    if len(matches) > _MAX_EVENTS:
+        return matches[:-1], matches[-2][:2]
+    return matches, last[0] if last else None
 
 
 def _event(rows: Rows, revision: Index, place: int, key: str, deleted: int, previous: bool) -> KvEvent:

@@ -1,7 +1,7 @@
-"""Translates ranges of keys to SQL, in the order of their bytes (`messages/key_bytes.py`).
+"""Translates key ranges to SQL, in byte order (`messages/key_bytes.py`).
 
-Binary keys are stored as text that sorts elsewhere, so `kv` and `key_events` have an index in byte
-order (`indexes.byte_order`). Below feature level 7, ranges follow the order of the text.
+Binary keys are stored as strings that sort differently, so `kv` and `key_events` have a byte-order
+index (`indexes.byte_order`). Below feature level 7, ranges use string order.
 """
 
 from typing import Any, NamedTuple

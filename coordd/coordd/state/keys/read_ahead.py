@@ -1,8 +1,8 @@
-"""Reads the rows of keys that a batch of entries will change, many at once.
+"""Prefetches the key rows that a batch of entries will change.
 
-That is faster if there are more keys than rows are kept in memory. Only the cache of rows changes:
-a row that is not found here is read when it is needed. Large values are left out: SQLite reads them
-whole while it looks for a key, and that must not delay a heartbeat.
+This helps when there are more keys than fit in the row cache. Only the cache is affected: other
+rows are read on demand. Large values are skipped, because SQLite reads them whole during a lookup,
+which must not delay a heartbeat.
 """
 
 from collections.abc import Iterator, Sequence
@@ -16,7 +16,7 @@ from coordd.state.rows import Rows
 from coordd.types import Index, Term
 
 _PAUSE_ENTRIES = 1_000
-"""How many entries are skipped after reading ahead was no help."""
+"""Entries to skip after an ineffective prefetch."""
 
 
 class _Put(msgspec.Struct, array_like=True, tag=KvPut.__struct_config__.tag):
@@ -32,18 +32,18 @@ class ReadAhead:
     def __init__(self, rows: Rows) -> None:
         self._rows = rows
         self._up_to: Index = 0
-        """Index of the last entry that was looked at. Each is looked at once, even if its batch is
-        applied in several parts."""
+        """Index of the last entry examined. Each is examined once, even if its batch is applied in
+        parts."""
 
     def entries(self, first: Index, entries: Sequence[tuple[Term, bytes]]) -> Iterator[tuple[Term, bytes]]:
         kv = self._rows.kv
-        for place, one in enumerate(entries):
-            if first + place > self._up_to and kv.count > CACHED_ROWS:
-                part = entries[place : place + READ_AT_ONCE]
-                self._up_to = first + place + len(part) - 1
+        for offset, item in enumerate(entries):
+            if first + offset > self._up_to and kv.count > CACHED_ROWS:
+                part = entries[offset : offset + READ_AT_ONCE]
+                self._up_to = first + offset + len(part) - 1
                 if not kv.read_ahead({key for _, entry in part if (key := _key_put(entry)) is not None}):
                     self._up_to += _PAUSE_ENTRIES
-            yield one
+            yield item
 
 
 def _key_put(entry: bytes) -> str | None:

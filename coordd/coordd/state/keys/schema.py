@@ -1,4 +1,4 @@
-"""The rows of keys and of their history. `schema.py` declares the tables."""
+"""Row types for keys and their MVCC history. `state/schema.py` declares the tables."""
 
 from typing import NamedTuple
 
@@ -30,7 +30,7 @@ class KeyEventRow(NamedTuple):
     """Position among the changes of the same log entry, from 1."""
     time: int
     deleted: int
-    """0 if the change was a put, or `history.DELETED` or `history.MOVED`."""
+    """0 for a put, otherwise `mvcc.DELETED` or `mvcc.MOVED`."""
     key: str
     """This column and the following ones are those of `KvRow`, before the change."""
     flags: int
@@ -45,7 +45,8 @@ class KeyEventRow(NamedTuple):
 
 
 class KeyHistoryRow(NamedTuple):
-    """The settings and the extent of the history, once somebody has switched it on or off."""
+    """Settings and extent of the MVCC history. The row exists once the history has been
+    configured."""
 
     name: str
     enabled: int

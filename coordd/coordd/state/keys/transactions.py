@@ -1,9 +1,9 @@
-"""Transactions: several changes, conditions and reads that take effect together or not at all.
+"""Transactions: writes, conditions and reads that take effect atomically.
 
-Each change is applied as a command of its own would be. If a step fails, the others are tried too,
-so that the answer names everything that is wrong. Then all of it is undone. A step that reads more
-than the budget is the last one that is tried. A transaction that only reads is a query, and not
-written to the log. Either kind is first narrowed to what its token may read (`scopes.narrowed`).
+Each write is applied like a standalone command. If a step fails, the remaining steps still run so
+that the response lists every error, and then everything is rolled back. A step that exceeds the
+read budget is the last to run. A read-only transaction is a query and bypasses the log. Both kinds
+are first restricted to what the token may read (`scopes.narrowed`).
 """
 
 from collections.abc import Callable, Iterator
@@ -26,12 +26,12 @@ from coordd.types import Index
 
 MAX_STEPS = 256
 _MAX_BYTES = MAX_FRAME_BYTES // 4
-"""Bytes of keys and values that one transaction shows."""
+"""Maximum bytes of keys and values that one transaction returns."""
 _ROW_BYTES = 64
 
 
 class _Shown:
-    """What the steps have read, until the transaction is over."""
+    """Collects the rows that a transaction's steps read."""
 
     def __init__(self, readable: tuple[Span, ...] | None) -> None:
         self.readable = (EVERYTHING,) if readable is None else readable
@@ -87,7 +87,7 @@ def visible(result: Transacted, authorizer: Authorizer) -> Transacted:
     """Return the result without the rows that the token may not see."""
     return msgspec.structs.replace(
         result,
-        keys=tuple(one for one in result.keys if authorizer.allows("key", one[1].key, "read")),
+        keys=tuple(item for item in result.keys if authorizer.allows("key", item[1].key, "read")),
         nodes=tuple(one for one in result.nodes if authorizer.sees(one[1].node)),
         services=tuple(one for one in result.services if authorizer.sees(one[1].node, one[1].service.name)),
         checks=tuple(one for one in result.checks if authorizer.sees(one[1].node, one[1].service_name)),
@@ -95,18 +95,18 @@ def visible(result: Transacted, authorizer: Authorizer) -> Transacted:
 
 
 def topics(steps: tuple[c.Step, ...]) -> tuple[Topic, ...]:
-    found: dict[Topic, None] = {}
+    watched: dict[Topic, None] = {}
     for step in steps:
         for part in (step.expect, step.look):
             if part is None:
                 continue
             if part.thing == "key":
-                found[(KV_PREFIX if isinstance(part, c.Look) and part.prefix else KV, part.name)] = None
+                watched[(KV_PREFIX if isinstance(part, c.Look) and part.prefix else KV, part.name)] = None
             elif part.thing == "node" and part.id:
-                found[("nodes",)] = None
+                watched[("nodes",)] = None
             else:
-                found[("node", fold(part.name))] = None
-    return tuple(found)
+                watched[("node", fold(part.name))] = None
+    return tuple(watched)
 
 
 def check_length(steps: tuple[c.Step, ...]) -> None:
@@ -129,7 +129,7 @@ def _take(
     errors: list[StepError],
     authorizer: Authorizer,
 ) -> None:
-    """Take one step. What the authorizer hides does not exist for its condition."""
+    """Run one step. Its condition treats objects hidden by the authorizer as missing."""
     try:
         if step.expect is not None:
             _require(rows, step.expect, authorizer)
@@ -212,7 +212,7 @@ def _look_at_keys(rows: Rows, number: int, look: c.Look, shown: _Shown) -> None:
         ranges = list(_within(look.name, shown.readable))
         shown.size += _ROW_BYTES * len(ranges[1:])  # each takes a statement, even if it is empty
         try:
-            found = views.rows_in(rows, ranges, values=look.value)
+            matches = views.rows_in(rows, ranges, values=look.value)
         except InvalidError as error:
             shown.over_budget = True
             raise Refused("invalid", error.text) from error
@@ -220,16 +220,16 @@ def _look_at_keys(rows: Rows, number: int, look: c.Look, shown: _Shown) -> None:
         row = rows.kv.get(look.name)
         if row is None and not look.optional:
             raise Refused("not-found", f"{_called(look)} doesn't exist")
-        found = [] if row is None else [row]
+        matches = [] if row is None else [row]
     if not look.value:
-        found = [row._replace(value=b"") for row in found]
-    shown.size += sum(len(row.key) * 4 + len(row.value) + _ROW_BYTES for row in found)
+        matches = [row._replace(value=b"") for row in matches]
+    shown.size += sum(len(row.key) * 4 + len(row.value) + _ROW_BYTES for row in matches)
     if shown.size > _MAX_BYTES:
         shown.over_budget = True
         raise Refused(
             "invalid", f"the transaction shows more than {_MAX_BYTES >> 20} MiB of keys: ask for fewer at once"
         )
-    shown.keys += [(number, pair) for pair in views.pairs(found).pairs]
+    shown.keys += [(number, pair) for pair in views.pairs(matches).pairs]
 
 
 def _within(prefix: str, ranges: tuple[Span, ...]) -> Iterator[Span]:
@@ -242,7 +242,8 @@ def _within(prefix: str, ranges: tuple[Span, ...]) -> Iterator[Span]:
 
 
 def _row(rows: Rows, part: c.Expect | c.Look) -> NodeRow | ServiceRow | CheckRow | None:
-    """Return the row that a step names. From level 3 on ids and other spellings find a node too."""
+    """Return the row that a step names. From level 3 on, a node also matches by id or
+    case-insensitively."""
     node = spelled(rows, part.name) if rows.feature_level >= 3 else part.name
     if part.thing == "node" and part.id and rows.feature_level >= 3:
         return next(iter(rows.nodes.select("WHERE node_id = ? ORDER BY node LIMIT 1", (part.id,))), None)
@@ -263,5 +264,5 @@ def _called(part: c.Expect | c.Look) -> str:
 
 
 def _quoted(text: str) -> str:
-    """Return a text in quotes as JSON, and Consul, write it."""
+    """Quote a string as JSON, as Consul does."""
     return msgspec.json.encode(text).decode()
