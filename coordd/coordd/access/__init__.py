@@ -1,1 +1,1 @@
-"""Access control: the rules of policies, and the authorizer that servers and agents decide by."""
+"""Access control: policy rules, and the authorizer that servers and agents share."""

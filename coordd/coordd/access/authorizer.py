@@ -50,8 +50,8 @@ _LOWER = str.maketrans(ascii_uppercase, ascii_lowercase)
 
 
 class Deciding(NamedTuple):
-    """The rule that decides about a name. `part` is the word in the policy, such as `key_prefix`,
-    or "" if no rule does."""
+    """The rule that applies to a name. `part` is the policy keyword, such as `key_prefix`, or "" if
+    none does."""
 
     part: str
     name: str
@@ -59,8 +59,8 @@ class Deciding(NamedTuple):
 
 
 class Authorizer:
-    """The permissions of one token. Immutable. `enabled` is False before `acl bootstrap`, when
-    everybody may do everything. `default` counts if there is no rule."""
+    """A token's immutable permissions. `enabled` is False before `acl bootstrap`, when everything
+    is allowed. `default` applies if no rule matches."""
 
     def __init__(
         self,
@@ -77,10 +77,10 @@ class Authorizer:
         self._exact: dict[str, dict[str, Level]] = {resource: {} for resource in RESOURCES}
         self._prefix: dict[str, dict[str, Level]] = {resource: {} for resource in RESOURCES}
         self._whole: dict[str, Level] = {}
-        for one in rules:
-            _merge(self._exact, one.exact)
-            _merge(self._prefix, one.prefix)
-            for resource, level in one.whole.items():
+        for policy in rules:
+            _merge(self._exact, policy.exact)
+            _merge(self._prefix, policy.prefix)
+            for resource, level in policy.whole.items():
                 self._whole[resource] = _stronger(self._whole.get(resource), level)
         self._ranges: dict[Access, list[ByteRange]] = {
             access: _joined(one for rule in rules for one in rule.ranges if one.level in levels)
@@ -105,7 +105,7 @@ class Authorizer:
         level = self._level(resource, name)
         if resource == "key" and level != "deny" and (ranges := self._ranges[access]):
             key = bytes_of(name)
-            if any(one.has(key) for one in ranges):
+            if any(span.has(key) for span in ranges):
                 return True
         return _grants(level, access)
 
@@ -130,22 +130,24 @@ class Authorizer:
         if resource not in self._exact:
             return resource in WHOLES and self.allows(resource, "", access)
         prefix = _fold(resource, prefix)
-        levels, asked = [self._longest(resource, prefix) or self._default], byte_range(*within)
+        levels, requested = [self._longest(resource, prefix) or self._default], byte_range(*within)
         for named, behind in ((self._exact[resource], _behind), (self._prefix[resource], prefix_end)):
             beneath = (name for name in named if name.startswith(prefix))
-            levels += [named[name] for name in beneath if byte_range(name, behind(name)).meets(asked)]
+            levels += [named[name] for name in beneath if byte_range(name, behind(name)).meets(requested)]
         if resource == "key" and "deny" not in levels:
             wanted = byte_range(within[0] or prefix, within[1] or prefix_end(prefix))
-            if any(one.holds(wanted) for one in self._ranges[access]):
+            if any(span.holds(wanted) for span in self._ranges[access]):
                 return True
         return all(_grants(level, access) for level in levels)
 
     def require(
         self, resource: str, name: str, access: Access, *, prefix: bool = False, told: tuple[str, ...] = ()
     ) -> None:
-        """Do nothing if the access is allowed. `told` is the resource and name for the error
-        message, if the token may not even know that the thing exists. Raises: DeniedError, which
-        names the token and the missing permission in Consul's words."""
+        """Check a permission. If the token may not even know that the object exists, the error
+        names the resource and name in `told` instead.
+
+        Raises: DeniedError, which names the token and the missing permission in Consul's wording.
+        """
         if (self.allows_prefix if prefix else self.allows)(resource, name, access):
             return
         if told and not self.allows(resource, name, "read"):
@@ -168,12 +170,12 @@ class Authorizer:
         return ((), ()) if self.unrestricted else (self._exact[resource], self._prefix[resource])
 
     def range_bounds(self, access: Access) -> set[str]:
-        """Return the first texts at which keys can be inside or outside of the token's ranges."""
+        """Return the boundaries of the token's key ranges, as strings."""
         bounds = (first_text(bound) for one in self._ranges[access] for bound in one)
         return set() if self.unrestricted else {bound for bound in bounds if bound}
 
     def deciding(self, resource: str, name: str) -> Deciding:
-        """Return the rule that decides about a name, to explain a decision to people."""
+        """Return the rule that applies to a name, for explaining a decision."""
         if resource in WHOLES:
             part = "operator" if resource in _OF_OPERATORS and resource not in self._whole else resource
             return Deciding(part if part in self._whole else "", "", self._whole.get(part))
@@ -214,14 +216,14 @@ def _behind(name: str) -> str:
 
 def _joined(ranges: Iterable[KeyRange]) -> list[ByteRange]:
     """Return the ranges in order. Ranges that touch or overlap are joined."""
-    found: list[ByteRange] = []
-    for one in sorted(byte_range(first, end) for first, end, _ in ranges):
-        if found and (not found[-1].end or one.first <= found[-1].end):
-            before = found.pop()
-            found.append(ByteRange(before.first, max(before.end, one.end) if before.end and one.end else b""))
+    merged: list[ByteRange] = []
+    for span in sorted(byte_range(first, end) for first, end, _ in ranges):
+        if merged and (not merged[-1].end or span.first <= merged[-1].end):
+            before = merged.pop()
+            merged.append(ByteRange(before.first, max(before.end, span.end) if before.end and span.end else b""))
         else:
-            found.append(one)
-    return found
+            merged.append(span)
+    return merged
 
 
 def _grants(level: Level | None, access: Access) -> bool:

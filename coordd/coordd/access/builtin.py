@@ -1,5 +1,5 @@
-"""Policies and ids that exist in every cluster, as Consul's programs expect, the rules of identities,
-and templated policies, in which only a name is missing."""
+"""The built-in policies and ids that Consul tools expect, the rules of identities, and templated
+policies."""
 
 import json
 from collections.abc import Iterator, Mapping
@@ -19,7 +19,8 @@ AGENT = "builtin/agent"
 of tokens that were created for agents."""
 
 GROUP = "builtin/group"
-"""Accessor of the secret by which a cluster and its groups know each other. It only moves keys."""
+"""Accessor of the secret shared by a root cluster and its Raft groups. It only permits moving
+keys."""
 
 JOIN, JOIN_ONCE = "builtin/join", "builtin/join-once"
 """The `method` of tokens that can only be used to create the token of a new agent. Those of the
@@ -144,6 +145,9 @@ def identity_rules(grants: Grants) -> Iterator[tuple[str, str]]:
     for node in grants.nodes:
         if node.here:
             yield f"identity of node {node.node}", json.dumps({"node": {node.node: "write"}, **see_all})
-    for one in grants.templates:
-        if one.here and (template := TEMPLATES.get(one.template)) is not None:
-            yield f"templated policy {one.template} {one.name}".rstrip(), json.dumps(template.filled(one.name))
+    for templated in grants.templates:
+        if templated.here and (template := TEMPLATES.get(templated.template)) is not None:
+            yield (
+                f"templated policy {templated.template} {templated.name}".rstrip(),
+                json.dumps(template.filled(templated.name)),
+            )

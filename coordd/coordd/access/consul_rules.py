@@ -83,10 +83,10 @@ def _document(text: str) -> dict[str, Any]:
 
 def _collected(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     """Keep all values of a name that is repeated in a JSON object, as HCL does with several blocks."""
-    found: dict[str, Any] = {}
+    merged: dict[str, Any] = {}
     for name, value in pairs:
-        found[name] = [*_blocks(found[name]), *_blocks(value)] if name in found else value
-    return found
+        merged[name] = [*_blocks(merged[name]), *_blocks(value)] if name in merged else value
+    return merged
 
 
 def _blocks(value: Any) -> list[Any]:

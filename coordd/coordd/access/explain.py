@@ -1,4 +1,4 @@
-"""Explain why a token may do something or not, and what it would lose or gain by other rules."""
+"""Explains authorization decisions, and the effect of a proposed policy change on each token."""
 
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple, get_args
@@ -20,7 +20,7 @@ class Reason(NamedTuple):
 
 
 class Loss(NamedTuple):
-    """A right that a token loses or gains by other rules of a policy."""
+    """A permission that a token loses or gains through a policy change."""
 
     accessor: str
     description: str
@@ -46,8 +46,8 @@ def split_resource(text: str) -> tuple[str, str]:
 
 
 def explain(found: ExplainedTokens, accessor: str, resource: str, access: Access) -> Reason:
-    """Say whether the token with this accessor may do something, and why. `found` is the answer to
-    `ExplainTokens(accessor)`. Raises: NotFoundError, InvalidError."""
+    """Return whether the token with this accessor has the access, and why. `explained` is the
+    result of `ExplainTokens(accessor)`. Raises: NotFoundError, InvalidError."""
     unset = ExplainedToken(accessor, "", management=False, sources=())
     if not found.tokens and accessor != "anonymous":
         raise NotFoundError(f"there is no token with the accessor {accessor!r}")
@@ -122,12 +122,12 @@ def losses(found: ExplainedTokens, policy: str, rules: str) -> Iterator[Loss]:
 
 def _spoken_of(strings: Iterable[str]) -> list[tuple[str, str]]:
     """Return all resources and names that occur in these rules, each once."""
-    found: dict[tuple[str, str], None] = {}
+    mentioned: dict[tuple[str, str], None] = {}
     for rules in [parse_rules(text) for text in strings if text]:
-        found |= dict.fromkeys((resource, "") for resource in rules.whole)
-        found |= dict.fromkeys((resource, name) for resource, names in rules.exact.items() for name in names)
-        found |= dict.fromkeys(("key", bound) for one in rules.ranges for bound in (one.first, one.end) if bound)
-        found |= dict.fromkeys(
+        mentioned |= dict.fromkeys((resource, "") for resource in rules.whole)
+        mentioned |= dict.fromkeys((resource, name) for resource, names in rules.exact.items() for name in names)
+        mentioned |= dict.fromkeys(("key", bound) for one in rules.ranges for bound in (one.first, one.end) if bound)
+        mentioned |= dict.fromkeys(
             (resource, name + _BENEATH) for resource, names in rules.prefix.items() for name in names
         )
-    return sorted(found, key=lambda one: (one[0], one[1].removesuffix(_BENEATH)))
+    return sorted(mentioned, key=lambda one: (one[0], one[1].removesuffix(_BENEATH)))

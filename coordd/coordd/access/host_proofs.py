@@ -1,30 +1,30 @@
-"""What proves that an agent runs on the host that it claims, although its data folder is lost.
+"""Lets an agent that lost its data directory prove that it still runs on the same host.
 
-A host knows two random values: the id of its installation, and that of its present boot, which a
-new container on it knows too. An agent derives a **proof** from each. The catalog has only the
-**mark** of each proof, which everybody may read: its hash.
+A host has two random values: its machine id, and its boot id, which a new container on the host
+also sees. An agent derives a secret **proof** from each. The catalog stores only each proof's hash,
+the publicly readable **mark**.
 """
 
 from hashlib import sha256
 from pathlib import Path
 
 FIELD = "host_marks"
-"""The later field of a node with the marks of its host, divided by blanks."""
+"""The node extension field that holds the host's marks, separated by spaces."""
 SOURCES = (Path("/etc/machine-id"), Path("/proc/sys/kernel/random/boot_id"))
 _MIN_LENGTH = 32
 
 
 def proofs_of_host(sources: tuple[Path, ...] = SOURCES) -> tuple[str, ...]:
     """Return the proofs of this host. They are secrets."""
-    found = []
+    proofs = []
     for path in sources:
         try:
             text = path.read_text("ascii").strip()
         except (OSError, UnicodeDecodeError):
             continue
         if len(text) >= _MIN_LENGTH and len(set(text)) > 2:  # an image may have an empty or invalid id
-            found.append(sha256(f"coordd agent on {text}".encode()).hexdigest())
-    return tuple(found)
+            proofs.append(sha256(f"coordd agent on {text}".encode()).hexdigest())
+    return tuple(proofs)
 
 
 def mark_of(proof: str) -> str:

@@ -155,8 +155,8 @@ def _mapped(config: Mapping[str, Any], claims: Mapping[str, Any]) -> Identity:
     values = {name: _text(_claim(claims, claim)) for claim, name in (config.get("ClaimMappings") or {}).items()}
     lists = {}
     for claim, name in (config.get("ListClaimMappings") or {}).items():
-        found = _claim(claims, claim)
-        strings = map(_text, found if isinstance(found, list) else [found])
+        claimed = _claim(claims, claim)
+        strings = map(_text, claimed if isinstance(claimed, list) else [claimed])
         lists[name] = tuple(text for text in strings if text)
     return Identity(values, lists)
 
@@ -165,11 +165,11 @@ def _claim(claims: Mapping[str, Any], name: str) -> object:
     """Return a claim. `/org/team` is the claim `team` inside `org`, as in a JSON pointer."""
     if not name.startswith("/"):
         return claims.get(name)
-    found: Any = claims
+    value: Any = claims
     for part in name[1:].split("/"):
         key = part.replace("~1", "/").replace("~0", "~")
-        found = found.get(key) if isinstance(found, dict) else None
-    return found
+        value = value.get(key) if isinstance(value, dict) else None
+    return value
 
 
 def _text(value: object) -> str:
@@ -214,8 +214,8 @@ def can_be_filled(bind_type: str, template: str, config: str) -> bool:
 
 
 def _filled(template: str, values: Mapping[str, str]) -> str:
-    """Replace the variables in a name. Returns "" if a value is missing or contains other
-    characters than a name: a claim could choose more than it should."""
+    """Substitute the variables in a name. Return "" if a value is missing or has characters that
+    are invalid in a name, so that a claim can't inject a broader binding."""
     for name in _VARIABLE.findall(template):
         if not re.fullmatch(r"[A-Za-z0-9_-]{1,128}", values.get(name, "")):
             return ""

@@ -137,7 +137,7 @@ def _levels(value: object, part: str, form: Form) -> dict[str, Level]:
 def _ranges(value: object) -> tuple[KeyRange, ...]:
     if not isinstance(value, dict):
         raise InvalidError(f"rules: {RANGES} must map ranges to levels")
-    found = []
+    ranges = []
     for name, wanted in value.items():
         first, open_end, end = name.partition("\0")
         if len(name) > 2 * _MAX_NAME_LENGTH or "\0" in end or (end and end <= first):
@@ -145,8 +145,8 @@ def _ranges(value: object) -> tuple[KeyRange, ...]:
                 f"rules: {RANGES} {name[:64]!a} is no range: write its first key, \\u0000 and what comes behind it"
             )
         level = _level(wanted, f"{RANGES} {name[:64]!a}", RANGE_LEVELS)
-        found.append(KeyRange(first, end if open_end else f"{first}\0", level))
-    return tuple(found)
+        ranges.append(KeyRange(first, end if open_end else f"{first}\0", level))
+    return tuple(ranges)
 
 
 def _level(value: object, place: str, levels: tuple[L, ...]) -> L:
@@ -157,7 +157,7 @@ def _level(value: object, place: str, levels: tuple[L, ...]) -> L:
 
 
 def _unique(pairs: list[tuple[str, object]]) -> dict[str, object]:
-    found = dict(pairs)
-    if len(found) != len(pairs):
+    members = dict(pairs)
+    if len(members) != len(pairs):
         raise ValueError("a name stands twice in one object")
-    return found
+    return members

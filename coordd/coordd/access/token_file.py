@@ -1,4 +1,5 @@
-"""Finding a token's secret in what people save: the secret alone, or the whole output of a command."""
+"""Extracts a token's secret from a saved file: either the bare secret or a command's full
+output."""
 
 import re
 from pathlib import Path

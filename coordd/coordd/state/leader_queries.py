@@ -1,4 +1,4 @@
-"""What the leader and its background tasks ask of the state, apart from queries."""
+"""Internal state lookups for the leader and its background tasks."""
 
 from collections.abc import Iterable
 
@@ -33,11 +33,11 @@ from coordd.types import Index, Term
 
 _NEEDS = commands.NEEDS | queries.NEEDS | OF_REQUESTS
 _MAX_PARTS = 1000
-"""Beyond this, clients must ask for parts themselves (`KvDeleteTree.in_parts`)."""
+"""Beyond this many chunks, clients must delete in chunks themselves (`KvDeleteTree.in_parts`)."""
 
 
 class LeaderQuestions:
-    """Base class of `Machine` with these questions."""
+    """The base class of `Machine` that provides these lookups."""
 
     _rows: Rows
     state_time: int
@@ -67,7 +67,9 @@ class LeaderQuestions:
 
     def session_owners(self) -> dict[str, str]:
         """Return the accessor of the token that created each session without a node, by session id."""
-        ids, accessors = (self._rows.session_owners.column(one, "ORDER BY session") for one in ("session", "accessor"))
+        ids, accessors = (
+            self._rows.session_owners.column(column, "ORDER BY session") for column in ("session", "accessor")
+        )
         return dict(zip(map(str, ids), map(str, accessors), strict=True))
 
     @property
@@ -90,11 +92,12 @@ class LeaderQuestions:
         return restore.leftovers(self._rows)
 
     def preceding(self, command: Command, term: Term) -> list[Command]:
-        """Return what the leader of `term` proposes before this command, one after the other.
+        """Return the commands that the leader of `term` proposes, one at a time, before this
+        command.
 
-        One command holds up everybody while it is applied. So deleting 100,000 keys becomes several
-        hundred commands that delete a part, and the command itself deletes the rest. If time runs
-        out before that, the client is told, and what was deleted stays deleted.
+        Applying a command blocks all requests. So a deletion of 100,000 keys is split into several
+        hundred chunks, and the original command deletes the rest. On a timeout the client gets an
+        error, and the deleted keys stay deleted.
         """
         rows = self._rows
         match command:
@@ -112,13 +115,13 @@ class LeaderQuestions:
         return ownership.lives_for(self._rows, node, node_id, run)
 
     def lock_deadlines(self) -> int | None:
-        """Return the state time at which a lock delay or a waiter's deadline is over, or sessions
-        must end. Any command from that time on takes care of it."""
+        """Return the state time at which the next lock delay, waiter deadline or deferred session
+        invalidation is due. Any command applied from then on processes it."""
         return self.state_time if self.has_ending_sessions else locks.next_due(self._rows)
 
     def lost_locks(self, among: Iterable[str]) -> tuple[LostLock, ...]:
-        """Return the locks that an operator has taken from these sessions, and that they have not
-        given up yet."""
+        """Return the force-released locks of these sessions whose loss they have not yet
+        acknowledged."""
         return tuple(lost for session in among for lost in lock_views.lost(self._rows, session))
 
     @property
@@ -171,7 +174,7 @@ class LeaderQuestions:
 
 
 def _logouts(rows: Rows, command: AclRemoveMethod, term: Term) -> list[Command]:
-    """Return commands that end the tokens of all who have logged in by the method."""
+    """Return commands that revoke all tokens issued by the auth method."""
     where = "WHERE accessor IN (SELECT accessor FROM token_details WHERE method = ?) ORDER BY accessor"
     accessors, created = (rows.tokens.column(name, where, (command.name,)) for name in ("accessor", "create_index"))
     tokens, size = list(zip(map(str, accessors), map(int, created), strict=True)), rows.limits.portion

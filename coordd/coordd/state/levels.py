@@ -1,4 +1,5 @@
-"""The active feature level, which nothing lowers (rule 95). What is newer is refused."""
+"""The active feature level, which never decreases (rule 95). State from a newer level is
+rejected."""
 
 from coordd.errors import UnsupportedError
 from coordd.messages import levels

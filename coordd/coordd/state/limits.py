@@ -1,7 +1,7 @@
-"""The limits of the replicated state, and the errors for commands that exceed them.
+"""Limits of the replicated state, and errors for commands that exceed them.
 
-They must be the same on every server, because they decide what a command does. So changing one
-needs a new feature level.
+Limits affect what a command does, so they must be the same on every server. Changing one requires a
+new feature level.
 """
 
 import msgspec
@@ -12,7 +12,7 @@ from coordd.messages.validation import NAME_LENGTH, TEXT_LENGTH, name_fault, tex
 from coordd.types import Index
 
 MAX_TIME = (1 << 63) - 1
-"""The largest time that SQLite can store. Later times are replaced by it."""
+"""The largest time that SQLite can store. Later times are clamped to it."""
 MAX_FAILURE_TEXT = 400
 """In characters. It limits the size of a client's row, together with the number of results there."""
 _LONGEST_LOCK_DELAY_MS = 60_000
@@ -29,8 +29,8 @@ class Limits(msgspec.Struct, frozen=True):
     """How many keys one etcd operation may delete, and a lease may have, from feature level 11 on.
     The deletion is atomic, so it blocks a server for several seconds."""
     portion: int = 256
-    """How many keys one command deletes or releases from feature level 4 on, if later commands can
-    continue its work. That takes a server some 20 ms."""
+    """Keys that one command deletes or releases from feature level 4 on, if later commands can
+    continue the work. That takes about 20 ms."""
     topics: int = 65_536
     """How many topic rows are kept, also of deleted keys (`topics.py`)."""
     clients: int = 65_536
@@ -41,7 +41,7 @@ class Limits(msgspec.Struct, frozen=True):
     holders_of_one_lock: int = 4_096
     past_holders_of_one_lock: int = 8
     lock_holders: int = 65_536
-    """How many present and past holders are kept. Beyond that the oldest past ones go."""
+    """Current and past holders retained. Beyond this, the oldest past holders are dropped."""
     sessions: int = 65_536
     policies_for_one_token: int = 64
     prepared_queries: int = 4_096
@@ -50,11 +50,10 @@ class Limits(msgspec.Struct, frozen=True):
 
 
 class Refused(Exception):  # noqa: N818  # no error of the program: a normal outcome, never seen outside the state
-    """A command can't be executed as requested. It is raised before anything was changed.
+    """A command is rejected. Raised before anything was changed.
 
-    The text becomes part of the replicated state, and must be the same on all servers: show what
-    came from outside with `!a`, because `!r` depends on Python's version, and never repeat the
-    message of a library.
+    The text becomes replicated state and must be identical on all servers. Format external input
+    with `!a`, because `!r` depends on the Python version, and never include a library's message.
     """
 
     def __init__(self, code: str, text: str) -> None:
@@ -75,7 +74,7 @@ def check_text(what: str, text: str, limit: int = TEXT_LENGTH) -> None:
 
 
 def refuse_for(fault: str | None) -> None:
-    """Raises: Refused if `messages.validation` has found a fault."""
+    """Raises: Refused if `messages.validation` reported a problem."""
     if fault is not None:
         raise Refused("invalid", fault)
 

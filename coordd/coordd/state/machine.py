@@ -4,27 +4,27 @@
     machine.apply(machine.applied + 1, [(term, entry), …])
     machine.query(query, authorizer)
 
-`apply` is deterministic (rules 91, 93): its effect follows from the rows and the entries alone,
-however the log is cut into batches. Every command has a result (rule 96), if only a `Failure`. Only
-an entry that this version can't read raises InvariantError: a replica that skipped it would differ
-from the others for good.
+`apply` is deterministic (rules 91, 93): its effect depends only on the rows and the entries, not on
+how they are batched. Every command has a result (rule 96), possibly a `Failure`. Only an entry that
+this version can't decode raises InvariantError, because a replica that skipped it would diverge
+permanently.
 
-A batch takes effect as a whole, or not at all:
+A batch is atomic. It can fail with:
 
-- DiskFullError: try again when there is space.
-- StorageError: the file can't be used.
-- UnsupportedError: an entry raises the feature level beyond what this version knows.
+- DiskFullError: retry when there is space.
+- StorageError: the file is unusable.
+- UnsupportedError: an entry raises the feature level beyond what this version supports.
 
-A command that meets a bug of this program gives a `Failure` and has no effect. Otherwise it would
-end every server, again after each start. To undo that command alone, the batch is rolled back and
-applied anew with a savepoint for each command. If other servers don't meet the bug, their digests
-differ, and they notice.
+A command that hits a bug returns a `Failure` and has no effect. Otherwise it would crash every
+server on every start. To undo only that command, the batch is rolled back and reapplied with a
+savepoint per command. If other servers don't hit the bug, the digest comparison detects the
+divergence.
 
-Others can read the file meanwhile. Several batches may share one transaction (`held`), and others
-see their effect once it is committed. After a rollback the held entries are applied again.
+Other connections can read the file concurrently. Several batches may share one transaction (`held`)
+and become visible when it commits. After a rollback the held entries are reapplied.
 
-The file is not synced at each commit (`checkpoint` does that). After a crash it may lag behind the
-log, and the missing entries are applied again.
+Commits don't sync the file; `checkpoint` does. After a crash it may lag behind the log, and the
+missing entries are replayed.
 """
 
 import sqlite3
@@ -89,11 +89,11 @@ PAGE_CACHE_MIB = 256
 _HELD_ENTRIES, _HELD_BYTES = 1024, 4 << 20
 """A transaction that reaches one of these limits is committed."""
 _UNREADABLE = (struct.error, *UNREADABLE)
-"""Errors of decoding an entry. `struct.error` is that of a command whose header is cut off."""
+"""Errors from decoding an entry. `struct.error` means a truncated command header."""
 
 
 class _FaultError(Exception):
-    """A command has met a bug of this program, and may have changed something."""
+    """A command hit a bug, and may have made partial changes."""
 
 
 class Applied(msgspec.Struct, frozen=True):
@@ -107,9 +107,11 @@ class Applied(msgspec.Struct, frozen=True):
 
 
 class QueryAnswer(NamedTuple):
-    """The answer to a query, with the index of the last change to the query's topics, at least 1.
-    `filtered` says that the token may not see everything that the query could show. Then `index`
-    reveals changes that it may not see, and must not leave the server."""
+    """A query result, with the index of the last change to the query's topics (at least 1).
+
+    `filtered` means that the token may not see everything the query could return. In that case
+    `index` reveals hidden changes and must not leave the server.
+    """
 
     index: Index  # type: ignore[assignment]  # hides tuple.index, which nobody asks of this
     value: QueryResult
@@ -141,7 +143,7 @@ class Machine(LeaderQuestions):
         self._undoable = False
         """Whether each command runs in a savepoint of its own: from a bug until the next commit."""
         self.fault: Exception | None = None
-        """The last bug of this program that a command has met."""
+        """The last unexpected exception raised by a command."""
         self.digests: dict[str, int] = {}
         """The committed digests of the tables, by name."""
         self.changes: set[Topic] = set()
@@ -190,10 +192,11 @@ class Machine(LeaderQuestions):
     # --- changing ---------------------------------------------------------------------------------------------------
 
     def apply(self, first: Index, entries: Iterable[tuple[Term, bytes]], *, held: bool = False) -> list[Applied]:
-        """Apply entries in order; the first has the index `first`. Raises: see the module's text.
-        The next entry is only taken from `entries` when the one before was applied, so an iterator
-        can stop there. With `held` the batch need not be committed before the next batch or
-        `commit`."""
+        """Apply entries in order, starting at index `first`. Raises: see the module docstring.
+
+        `entries` is consumed lazily, one entry after the previous is applied, so an iterator can
+        stop early. With `held`, the commit may be deferred until a later batch or `commit`.
+        """
         if first != self.applied + 1:
             invariant(False, "the log is applied in order", first=first, applied=self.applied)
         rows = self._rows
@@ -213,7 +216,8 @@ class Machine(LeaderQuestions):
         return self._read_ahead.entries(first, entries)
 
     def commit(self) -> None:
-        """Commit what was applied. Raises the errors of `apply`, and still holds the entries then."""
+        """Commit the applied entries. Raises the same errors as `apply`, in which case the entries
+        stay held."""
         if self.held:
             self._attempt(self.applied + 1, (), held=False)
 
@@ -246,9 +250,9 @@ class Machine(LeaderQuestions):
         if not self._connection.in_transaction:
             self._connection.execute("BEGIN IMMEDIATE")
         applied = []
-        for index, one in enumerate(entries, first):
-            term, entry = one
-            self.held.append(one)
+        for index, item in enumerate(entries, first):
+            term, entry = item
+            self.held.append(item)
             self._held_bytes += len(entry)
             applied.append(self._entry(index, term, entry))
         self._rows.flush()
@@ -342,15 +346,14 @@ class Machine(LeaderQuestions):
                 self._take(self.applied + 1, held)
         except (DiskFullError, *GARBLED) as error:
             failure = error if isinstance(error, DiskFullError) else storage_error(error, done="read")
-            # The entries that were applied are lost for now, so nobody may wait for space and go
-            # on.
+            # Applied entries were lost, so the caller must not wait for space and continue.
             raise StorageError(str(failure)) if isinstance(failure, DiskFullError) else failure from error
 
     # --- reading ----------------------------------------------------------------------------------------------------
 
     def query(self, query: Query, authorizer: Authorizer, accessor: str = "", date: int = 0) -> QueryAnswer:
-        """Answer a query, without the rows that the authorizer does not allow. A prepared query lends
-        no token that has expired at `date`. Raises: InvalidError if the answer is too large."""
+        """Answer a query, omitting rows that the authorizer denies. A prepared query can't use a
+        token that has expired by `date`. Raises: InvalidError if the result is too large."""
         if isinstance(query, ServiceHealth) and (chooses := prepared_queries.choosing(self._rows, query)) is not None:
             return self._chosen(query, chooses, authorizer, date)
         value = queries.answer(self._rows, query, authorizer, accessor)
@@ -362,20 +365,20 @@ class Machine(LeaderQuestions):
         return QueryAnswer(max(1, self.topic_index(topics)), value, False)
 
     def _chosen(self, asked: ServiceHealth, chooses: PreparedQuery, authorizer: Authorizer, date: int) -> QueryAnswer:
-        """Return the instances that a prepared query chooses, with the rights of the token that it
-        names. They come in one answer: the position of a next page would reveal other instances."""
+        """Return the instances that a prepared query selects, with the permissions of its token.
+        The result is not paginated, because a cursor would reveal other instances."""
         if chooses.token and chooses.mesh == asked.mesh and self.acl_enabled:
             authorizer = self._authorizers.of_accessor(chooses.token, date)
         asked = msgspec.structs.replace(asked, after=None, only_index=False)
-        found = queries.answer(self._rows, asked, authorizer, "")
-        value = Health(chosen(chooses, found)) if isinstance(found, Health) else found
+        result = queries.answer(self._rows, asked, authorizer, "")
+        value = Health(chosen(chooses, result)) if isinstance(result, Health) else result
         return QueryAnswer(
             max(1, self.topic_index(self.topics(asked))), value, queries.is_restricted(asked, authorizer)
         )
 
     def failing_over(self, asked: ServiceHealth, datacenter: str, date: int = 0) -> PreparedQuery | None:
-        """Return the prepared query that may look for its service in this datacenter with the rights
-        of its own token. None if there is no such query: then the caller's token counts."""
+        """Return the prepared query that may fail over to this datacenter with its own token, or
+        None if the caller's token applies."""
         query = prepared_queries.choosing(self._rows, asked)
         if query is None or not (query.token and self.acl_enabled and query.mesh == asked.mesh):
             return None
@@ -384,7 +387,8 @@ class Machine(LeaderQuestions):
         return query if goes_there and may_read else None
 
     def index_of(self, query: Query, authorizer: Authorizer) -> Index | None:
-        """Return the index that the answer would have, or None if only making the answer can tell."""
+        """Return the index that the result would have, or None if the query must be run to find
+        out."""
         if (isinstance(query, ServiceHealth) and query.prepared) or queries.is_restricted(query, authorizer):
             return None
         if self._rows.homes.count:  # the keys may have moved
@@ -406,12 +410,12 @@ class Machine(LeaderQuestions):
         return accessor_is_free(self._rows, accessor)
 
     def begins_to_follow(self, command: FollowKeys) -> bool:
-        """Return whether the command closes keys here that another datacenter writes."""
+        """Return whether the command starts a mirror, which makes local keys read-only."""
         return mirror.begins(self._rows, command)
 
     def refusal(self, command: Command, date: int = 0) -> Failure | None:
-        """Return the failure that a command without permissions is sure to have, or None. An
-        invitation that has expired at `date` is refused too."""
+        """Return the failure of a command that requires no permission, if it is certain to fail, or
+        None. That includes an invitation that has expired by `date`."""
         refused = self._commands.refusal(command, date)
         return refused.failure(self.applied) if refused is not None else None
 
@@ -419,8 +423,8 @@ class Machine(LeaderQuestions):
 
     @property
     def digest(self) -> int:
-        """Hash of all rows and of the position in the log. It is the same on all servers at the
-        same index, however much they hold uncommitted."""
+        """A hash of all rows and the log position. It is identical on all servers at the same
+        index, even with uncommitted entries."""
         clients, meta = self._rows.clients, self._rows.meta
         digest = sum(table.digest for table in self._rows.tables)
         if self.held:
@@ -488,7 +492,7 @@ def examine(path: str, limits: Limits | None = None) -> None:
 
 
 def _check(path: str, machine: Machine) -> bool:
-    """Verify the file. Returns False if it is whole, but lacks tables or indexes that this version
+    """Verify the file. Return False if it is intact but lacks tables or indexes that this version
     uses."""
     version = machine._rows.version()
     if version == 0:

@@ -1,9 +1,8 @@
-"""Cuts long lists into pages, so that no answer holds up a server for long.
+"""Pagination of long lists, so that no response blocks a server for long.
 
-A page ends with a mark, from which the next one goes on, and the last one with "". Neither the mark
-nor the size of a page may tell anything about rows that the token can't see. Keys and locks that it
-can't see are skipped by the names in its rules. Checks and instances have pages only for tokens
-that may see all of them.
+Each page ends with a cursor for the next one, or "" on the last page. Neither the cursor nor the
+page size may reveal anything about hidden rows. Hidden keys and locks are skipped using the names
+in the token's rules. Checks and instances are paginated only for tokens that may see all of them.
 """
 
 from bisect import bisect_right
@@ -25,9 +24,9 @@ MAX_LOCKS = 250
 _INSTANCE_BYTES = 4 * 1024
 """Each instance is shown with its node and its checks."""
 _LEAST = "\0"
-"""Appended to a text, it gives the next one in order."""
+"""Appending this to a string gives its successor in sort order."""
 _BETWEEN = "\0"
-"""Stands in no name."""
+"""The cursor separator. No name contains it."""
 
 Row = TypeVar("Row", CheckRow, ServiceRow)
 Named: TypeAlias = Literal["key", "lock"]
@@ -38,34 +37,34 @@ CASE_SENSITIVE = frozenset(("key", "lock", "event"))
 def pairs(
     rows: Rows, prefix: str, after: str, authorizer: Authorizer, part: tuple[str, str] | None = None
 ) -> tuple[list[KvRow], str]:
-    found: list[KvRow] = []
+    page: list[KvRow] = []
     room = MAX_BYTES
     for where, bounds in readable(prefix, after, authorizer, part):
         tail = f"{where} ORDER BY key LIMIT ?"
-        limited: tuple[SqlValue, ...] = (*bounds, MAX_ROWS - len(found))
+        limited: tuple[SqlValue, ...] = (*bounds, MAX_ROWS - len(page))
         sizes = [int(size) for size in rows.kv.column("length(value)", tail, limited)]
-        count = _fitting(sizes, room, at_least=not found)
-        found += rows.kv.select(tail, (*bounds, count))
+        count = _fitting(sizes, room, at_least=not page)
+        page += rows.kv.select(tail, (*bounds, count))
         room -= sum(sizes[:count])
-        if count < len(sizes) or len(found) == MAX_ROWS:
-            return found, found[-1].key
-    return found, ""
+        if count < len(sizes) or len(page) == MAX_ROWS:
+            return page, page[-1].key
+    return page, ""
 
 
 def keys(
     rows: Rows, prefix: str, after: str, authorizer: Authorizer, part: tuple[str, str] | None = None
 ) -> tuple[list[str], str]:
-    found: list[str] = []
+    page: list[str] = []
     for where, bounds in readable(prefix, after, authorizer, part):
-        limit = MAX_KEYS - len(found)
-        found += [str(key) for key in rows.kv.column("key", f"{where} ORDER BY key LIMIT ?", (*bounds, limit))]
-        if len(found) == MAX_KEYS:
-            return found, found[-1]
-    return found, ""
+        limit = MAX_KEYS - len(page)
+        page += [str(key) for key in rows.kv.column("key", f"{where} ORDER BY key LIMIT ?", (*bounds, limit))]
+        if len(page) == MAX_KEYS:
+            return page, page[-1]
+    return page, ""
 
 
 def version(rows: Rows, prefix: str, authorizer: Authorizer) -> str:
-    """Return a text that changes with each change to keys that the token may read, and no others."""
+    """Return a version string that changes exactly when a key that the token may read changes."""
     parts = [
         (rows.kv.scalar("count(*)", where, bounds), rows.kv.scalar("max(modify_index)", where, bounds))
         for where, bounds in readable(prefix, "", authorizer)
@@ -126,23 +125,23 @@ def instances(rows: Rows, where: Sequence[str], values: Sequence[str], after: st
 
 def locks(rows: Rows, prefix: str, after: str | None, authorizer: Authorizer) -> tuple[list[LockRow], str]:
     """Return one page of the locks that the token may read, or all of them if `after` is None."""
-    found: list[LockRow] = []
+    page: list[LockRow] = []
     for where, bounds in readable(prefix, after or "", authorizer, of="lock"):
-        maximum = -1 if after is None else MAX_LOCKS - len(found)
-        found += rows.locks.select(f"{where} ORDER BY name LIMIT ?", (*bounds, maximum))
-        if len(found) == MAX_LOCKS and after is not None:
-            return found, found[-1].name
-    return found, ""
+        maximum = -1 if after is None else MAX_LOCKS - len(page)
+        page += rows.locks.select(f"{where} ORDER BY name LIMIT ?", (*bounds, maximum))
+        if len(page) == MAX_LOCKS and after is not None:
+            return page, page[-1].name
+    return page, ""
 
 
 def _by_node(
     table: Table[Row], where: Sequence[str], values: Sequence[str], after: str, size: Callable[[Row], int]
 ) -> tuple[list[Row], str]:
-    node, _, one = after.partition(_BETWEEN)
+    node, _, last_id = after.partition(_BETWEEN)
     tail = f"WHERE {' AND '.join([*where, '(node, id) > (?, ?)'])} ORDER BY node, id LIMIT ?"
-    found = table.select(tail, (*values, node, one, MAX_ROWS))
-    shown = found[: _fitting([size(row) for row in found], MAX_BYTES)]
-    if not shown or (len(shown) == len(found) and len(found) < MAX_ROWS):
+    candidates = table.select(tail, (*values, node, last_id, MAX_ROWS))
+    shown = candidates[: _fitting([size(row) for row in candidates], MAX_BYTES)]
+    if not shown or (len(shown) == len(candidates) and len(candidates) < MAX_ROWS):
         return shown, ""
     return shown, f"{shown[-1].node}{_BETWEEN}{shown[-1].id}"
 

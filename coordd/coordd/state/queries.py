@@ -1,5 +1,5 @@
-"""Answers queries from the applied state. `_KINDS` has a row for each kind. Answers have a defined
-order, so all servers at the same index answer alike, without what the token may not see."""
+"""Query handlers, listed in `_KINDS`. Results have a defined order, so all servers at the same
+index return the same result. Rows that the token may not see are omitted."""
 
 from collections import Counter
 from collections.abc import Callable, Iterable
@@ -43,7 +43,7 @@ from coordd.state.services.case_folding import known_ids_in_step
 from coordd.state.topics import KV, KV_PREFIX, Topic, fold, topic_to_watch
 
 _FEW = 8
-"""For up to so many instances the checks are looked up one by one."""
+"""Up to this many instances, checks are looked up individually."""
 _MAX_IDS = 100
 _ALL_INSTANCES: tuple[Topic, ...] = (("services",), ("instances",), ("nodes",))
 
@@ -51,11 +51,13 @@ _ALL_INSTANCES: tuple[Topic, ...] = (("services",), ("instances",), ("nodes",))
 class _Kind(NamedTuple):
     answer: Callable[[Rows, Any, Authorizer, str], q.QueryResult]
     topics: Callable[[Any], tuple[Topic, ...]]
-    """What the answer depends on. It can't change while none of these does."""
+    """The topics that the result depends on. It changes only when one of them does."""
     scope: Scope
-    """What a token needs to see everything that there could be. Other answers are marked."""
+    """The permissions needed for an unfiltered result. Without them the result is flagged as
+    filtered."""
     needs: Needs = nothing
-    """Without this the query is refused. Lists need nothing: their rows are judged one by one."""
+    """The permissions without which the query is denied. Lists need none: they are filtered row by
+    row."""
 
 
 _WITHOUT_ROWS: dict[type, tuple[str, q.QueryResult]] = {
@@ -74,7 +76,7 @@ def answer(rows: Rows, query: q.Query, authorizer: Authorizer, accessor: str) ->
     kind, nothing = _WITHOUT_ROWS.get(type(query), ("", None))
     if nothing is not None and (
         not authorizer.allows_some(kind, "read")
-        or (bare and not is_restricted(query, authorizer))  # else the index follows from what is seen
+        or (bare and not is_restricted(query, authorizer))  # a restricted token's index is derived from the result
     ):
         return nothing
     try:
@@ -117,17 +119,17 @@ def _list_nodes(rows: Rows, query: q.ListNodes, authorizer: Authorizer, accessor
         matches = " OR ".join(["(field.key = ? AND field.value = ?)"] * len(query.later))
         chosen += f" AND EXISTS (SELECT 1 FROM {_NODE_FIELDS} AND ({matches}))"  # noqa: S608  placeholders only
     values = (*readable.values, query.node_id, query.address, *chain.from_iterable(query.later))
-    found = rows.nodes.select(f"{chosen} ORDER BY node", values)
-    return q.Nodes(tuple(views.node(rows, one) for one in found if authorizer.sees(one.node)))
+    nodes = rows.nodes.select(f"{chosen} ORDER BY node", values)
+    return q.Nodes(tuple(views.node(rows, row) for row in nodes if authorizer.sees(row.node)))
 
 
 def _node_catalog(rows: Rows, query: q.NodeCatalog, authorizer: Authorizer, accessor: str) -> q.QueryResult:
     if not authorizer.sees(query.node):
         return q.Catalog(())
-    found = rows.nodes.select("WHERE node = ? COLLATE NOCASE ORDER BY node", (query.node,))
-    if not found:
+    nodes = rows.nodes.select("WHERE node = ? COLLATE NOCASE ORDER BY node", (query.node,))
+    if not nodes:
         return q.Catalog(())
-    node = found[0]
+    node = nodes[0]
     own_services = own_checks = visible.Sql("node = ?", (node.node,))
     if not visible.sees_all(authorizer, "service"):
         own_services = visible.among("node, id", visible.instances(authorizer, node.node))
@@ -184,14 +186,14 @@ def _names_and_tags(rows: Rows, query: q.ListServices, authorizer: Authorizer) -
     if not query.node_meta:
         return rows.look(f"SELECT DISTINCT name, tags FROM {source.text}", source.values)  # noqa: S608  no input
     with_nodes = f"{source.text} CROSS JOIN nodes ON nodes.node = services.node"
-    found = rows.look(f"SELECT DISTINCT name, tags, nodes.meta FROM {with_nodes}", source.values)  # noqa: S608
+    matches = rows.look(f"SELECT DISTINCT name, tags, nodes.meta FROM {with_nodes}", source.values)  # noqa: S608
     wanted = set(query.node_meta)
-    return [(name, tags) for name, tags, meta in found if from_json(meta).items() >= wanted]
+    return [(name, tags) for name, tags, meta in matches if from_json(meta).items() >= wanted]
 
 
 def _instances(rows: Rows, query: q.ServiceHealth, authorizer: Authorizer) -> tuple[list[ServiceRow], str]:
-    """Return instances and the mark of the next page. Only those of one name can be many, and have
-    pages. A service's proxies are shown only to tokens that may read the service."""
+    """Return instances and the cursor of the next page. Only lookups by service name are paginated.
+    A service's proxies are returned only to tokens that may read the service."""
     if query.mesh and not authorizer.allows("service", query.service, "read"):
         return [], ""
     if is_restricted(query, authorizer):
@@ -219,8 +221,8 @@ def _all_instances(rows: Rows, query: q.ServiceHealth) -> list[ServiceRow]:
     if query.address:
         return rows.services.select("WHERE address = ? AND address <> '' ORDER BY node, id", (query.address,))
     if query.mesh:
-        found = rows.service_details.select("WHERE mesh_for = ? COLLATE NOCASE ORDER BY node, id", (service,))
-        return [rows.services.need(row.node, row.id) for row in found]
+        proxies = rows.service_details.select("WHERE mesh_for = ? COLLATE NOCASE ORDER BY node, id", (service,))
+        return [rows.services.need(row.node, row.id) for row in proxies]
     return rows.services.select("WHERE name = ? COLLATE NOCASE ORDER BY node, id", (service,))
 
 
@@ -230,8 +232,8 @@ def _instance_topics(query: q.ServiceHealth) -> tuple[Topic, ...]:
 
 
 def _service_health(rows: Rows, query: q.ServiceHealth, authorizer: Authorizer, accessor: str) -> q.QueryResult:
-    found, following = _instances(rows, query, authorizer)
-    seen = [row for row in found if authorizer.sees(row.node, row.name)]
+    instances, following = _instances(rows, query, authorizer)
+    seen = [row for row in instances if authorizer.sees(row.node, row.name)]
     in_bulk = len(seen) > _FEW and not (query.address or query.mesh)
     by_node = _checks_on_nodes(rows, query.service, seen, authorizer) if in_bulk else {}
     entries, clock = [], WallClock(rows) if query.times else None
@@ -256,10 +258,10 @@ def _checks_on_nodes(
     bounds = (*readable.values, instances[0].node, instances[-1].node)
     owners = f"SELECT node || char(0) || id {of_service} UNION SELECT node || char(0) {of_service}"
     tail = f"WHERE {OWNER} IN ({owners}) ORDER BY node, id"
-    found: dict[str, list[CheckRow]] = {}
+    by_node: dict[str, list[CheckRow]] = {}
     for check in rows.checks.select(tail, (*bounds, *bounds)):
-        found.setdefault(check.node, []).append(check)
-    return found
+        by_node.setdefault(check.node, []).append(check)
+    return by_node
 
 
 def _check_seen(rows: Rows, authorizer: Authorizer) -> Callable[[CheckRow], bool]:
@@ -301,13 +303,13 @@ def _list_checks(rows: Rows, query: q.ListChecks, authorizer: Authorizer, access
     if restricted:
         readable = visible.checks(authorizer, query.node, query.service)
         tail = f"WHERE {' AND '.join([readable.text, *conditions])} ORDER BY +node, id"
-        found, following = rows.checks.select(tail, (*readable.values, *values)), ""
+        checks, following = rows.checks.select(tail, (*readable.values, *values)), ""
     elif query.after is None:
         where = f"WHERE {' AND '.join(conditions)} " if conditions else ""
-        found, following = rows.checks.select(f"{where}ORDER BY node, id", values), ""
+        checks, following = rows.checks.select(f"{where}ORDER BY node, id", values), ""
     else:
-        found, following = pages.checks(rows, conditions, values, query.after)
-    seen = filter(_check_seen(rows, authorizer), found)
+        checks, following = pages.checks(rows, conditions, values, query.after)
+    seen = filter(_check_seen(rows, authorizer), checks)
     clock = WallClock(rows) if query.times else None
     shown = tuple(views.check(rows, row, views.service_of(rows, row), clock) for row in seen)
     return q.Checks(shown, following)
@@ -319,8 +321,8 @@ def _list_coordinates(rows: Rows, query: q.ListCoordinates, authorizer: Authoriz
         readable = (
             visible.Sql("node = ? COLLATE NOCASE", (query.node,)) if authorizer.sees(query.node) else visible.Sql("0")
         )
-    found = rows.coordinates.select(f"WHERE {readable.text} ORDER BY node", readable.values)
-    seen = [row for row in found if authorizer.allows("node", row.node, "read")]
+    coordinates = rows.coordinates.select(f"WHERE {readable.text} ORDER BY node", readable.values)
+    seen = [row for row in coordinates if authorizer.allows("node", row.node, "read")]
     return q.Coordinates(tuple((row.node, views.coordinate(row)) for row in seen))
 
 
@@ -351,44 +353,44 @@ def _kv_list(rows: Rows, query: q.KvList, authorizer: Authorizer, accessor: str)
             keys, following = pages.keys(rows, query.prefix, query.after, authorizer, query.part)
         return views.folded_keys(filter(may_see, keys), query, following)
     if query.after is None:
-        found, following = views.rows_in(rows, pages.readable_ranges(query.prefix, "", authorizer)), ""
+        matches, following = views.rows_in(rows, pages.readable_ranges(query.prefix, "", authorizer)), ""
     else:
-        found, following = pages.pairs(rows, query.prefix, query.after, authorizer, query.part)
+        matches, following = pages.pairs(rows, query.prefix, query.after, authorizer, query.part)
     if query.lasting:
-        found = [row for row in found if kv.lasts(rows, row.key, row.session)]
-    return views.pairs((row for row in found if may_see(row.key)), following)
+        matches = [row for row in matches if kv.lasts(rows, row.key, row.session)]
+    return views.pairs((row for row in matches if may_see(row.key)), following)
 
 
 def _list_sessions(rows: Rows, query: q.ListSessions, authorizer: Authorizer, accessor: str) -> q.QueryResult:
     if query.id:
         row = rows.sessions.get(query.id)
-        found = [row] if row is not None and fold(query.node) in ("", fold(row.node)) else []
+        sessions = [row] if row is not None and fold(query.node) in ("", fold(row.node)) else []
     elif query.node:
         may_read = authorizer.allows("session", query.node, "read")
-        found = rows.sessions.select("WHERE node = ? COLLATE NOCASE ORDER BY id", (query.node,)) if may_read else []
+        sessions = rows.sessions.select("WHERE node = ? COLLATE NOCASE ORDER BY id", (query.node,)) if may_read else []
     else:
         readable = visible.where(authorizer, "session", "sessions", "node", "id")
-        found = rows.sessions.select(f"WHERE {readable.text} ORDER BY id", readable.values)
+        sessions = rows.sessions.select(f"WHERE {readable.text} ORDER BY id", readable.values)
 
     def may_see(row: SessionRow) -> bool:
         return authorizer.allows("session", row.node, "read")
 
-    shown: tuple[q.SessionInfo, ...] = tuple(views.session(rows, row) for row in filter(may_see, found))
+    shown: tuple[q.SessionInfo, ...] = tuple(views.session(rows, row) for row in filter(may_see, sessions))
     return q.Sessions(shown)
 
 
 def _list_locks(rows: Rows, query: q.ListLocks, authorizer: Authorizer, accessor: str) -> q.QueryResult:
     after = None if query.name else query.after
     of_locks, among_keys, behind = (after or "").partition(lock_views.BEHIND_LOCKS)
-    found, following = list[LockRow](), ""
+    locks, following = list[LockRow](), ""
     if query.name:
-        found = lock_views.named(rows, query) if authorizer.allows("lock", query.name, "read") else []
+        locks = lock_views.named(rows, query) if authorizer.allows("lock", query.name, "read") else []
     elif not among_keys:
-        found, following = pages.locks(rows, query.prefix, None if after is None else of_locks, authorizer)
+        locks, following = pages.locks(rows, query.prefix, None if after is None else of_locks, authorizer)
     clock = WallClock(rows)
-    shown = tuple(lock_views.lock(rows, row, query.past, clock) for row in found)
+    shown = tuple(lock_views.lock(rows, row, query.past, clock) for row in locks)
     if query.keys and not following and (not query.name or authorizer.allows("key", query.name, "read")):
-        room = None if after is None else pages.MAX_LOCKS - len(found)
+        room = None if after is None else pages.MAX_LOCKS - len(locks)
         keys, following = lock_views.locked_keys(rows, query, behind, room, authorizer)
         shown += tuple(keys)
     return q.Locks(lock_views.with_sessions(rows, shown, authorizer) if query.keys else shown, following)

@@ -1,7 +1,7 @@
-"""All rows of the replicated state, and the context of the log entry that is being applied.
+"""All rows of the replicated state, and the context of the log entry being applied.
 
-Only `machine.py` and the modules of the single subjects (`kv.py`, `catalog.py` …) write to `Rows`,
-and call `rows.touch("nodes")`, for example, to wake who watches the list of nodes.
+Only `machine.py` and the command handlers (`kv.py`, `catalog.py` …) write to `Rows`. They wake
+watchers with calls such as `rows.touch("nodes")`.
 """
 
 import sqlite3
@@ -37,7 +37,8 @@ def columns(definition: msgspec.Struct) -> tuple[Any, ...]:
     same order."""
     values = msgspec.structs.astuple(definition)
     return tuple(
-        one if type(one) in (str, int) else int(one) if isinstance(one, bool) else to_json(one) for one in values
+        value if type(value) in (str, int) else int(value) if isinstance(value, bool) else to_json(value)
+        for value in values
     )
 
 
@@ -52,7 +53,9 @@ class Rows(Tables):
         for name, (row, facts) in TABLES.items():
             setattr(self, name, Table(connection, touched, name, row, facts.key))
         self.tables: tuple[Table[Any], ...] = tuple(getattr(self, name) for name in TABLES)
-        self.staged = {one.name: one.twin(f"restored_{one.name}") for one in self.tables if one.name in ARCHIVED}
+        self.staged = {
+            table.name: table.twin(f"restored_{table.name}") for table in self.tables if table.name in ARCHIVED
+        }
         """The tables `restored_…`, by the name of the table that gets their rows (`restore.py`)."""
         self.tables += tuple(self.staged.values())
         self.index: Index = 0
@@ -78,7 +81,7 @@ class Rows(Tables):
         self.configuration: Configuration | None = None
         """The cluster's servers, as the log has them so far."""
         self.next_due = NEVER
-        """Before this state time nothing becomes due. It may be too early, never too late."""
+        """A lower bound on the state time of the next deadline."""
         self.on_progress: Callable[[], None] = lambda: None
         """See `Machine.on_progress`."""
 
@@ -170,16 +173,16 @@ class Rows(Tables):
 
     @cached_property
     def copied(self) -> tuple[str, ...]:
-        """The prefixes of the keys that another datacenter writes. Ask only if `copies` has rows."""
-        return tuple(str(one) for one in self.copies.column("prefix", "WHERE in_charge = 0 ORDER BY prefix"))
+        """The prefixes mirrored from other datacenters. Use only if `copies` has rows."""
+        return tuple(str(prefix) for prefix in self.copies.column("prefix", "WHERE in_charge = 0 ORDER BY prefix"))
 
     @cached_property
     def places(self) -> Homes:
-        """Return where keys live. Ask only if `homes` has rows."""
+        """The shard map. Use only if `homes` has rows."""
         return Homes((row.prefix, row.cluster) for row in self.homes.select("ORDER BY prefix"))
 
     def forget_places(self) -> None:
-        """Note that `copied` and `places` may have changed."""
+        """Invalidate the cached `copied` and `shard_map`."""
         self.__dict__.pop("copied", None)
         self.__dict__.pop("places", None)
 
@@ -221,9 +224,9 @@ class Rows(Tables):
 
     @contextmanager
     def all_or_nothing(self) -> Iterator[None]:
-        """Undo what was done inside the block if it raises `Refused` or another error of the
-        program. An error of the storage is not undone here, because it ends the whole batch. A
-        block may only stand in another one that changes nothing else."""
+        """Roll back the block's changes if it raises `Refused` or hits a bug. Storage errors are
+        not handled here, because they abort the whole batch. Blocks may be nested only if the outer
+        one changes nothing else."""
         before = self.changes, self.unsettled, self.next_due, self.topic_floor, self.acl_enabled, self.feature_level
         for table in self.tables:
             table.mark()

@@ -44,7 +44,7 @@ class ClientRow(NamedTuple):
     last_seen: int
     lowest: int
     replies: str
-    """JSON map from the number of a write to its result."""
+    """JSON map from a write's sequence number to its result."""
 
 
 class TopicRow(NamedTuple):
@@ -103,7 +103,8 @@ class CheckDetailsRow(NamedTuple):
 
 
 class CheckTimeRow(NamedTuple):
-    """Since when a check has its status, unless that has not changed since before feature level 7."""
+    """When a check's status last changed. There is no row if it has not changed since feature level
+    7."""
 
     node: str
     id: str
@@ -144,7 +145,8 @@ class ServiceDetailsRow(NamedTuple):
 
 
 class LaterFieldsRow(NamedTuple):
-    """The fields that were added later to a node, service or check, unless all have their defaults."""
+    """The extension fields of a node, service or check. There is no row if all have their
+    defaults."""
 
     node: str
     thing: str
@@ -214,7 +216,7 @@ class LockGrantRow(NamedTuple):
     """JSON of `messages.lock.LockUser`; "" if the lock was taken by `LockAcquire` or by its key."""
     since: int = 0
     place_until: int = 0
-    """For a shared or counting lock: the time until which this holder takes a place."""
+    """For a shared lock or semaphore: the time until which this holder occupies a slot."""
     ended: int = 0
     """When the holder lost or released the lock; 0 while it holds the lock."""
     how: str = ""
@@ -222,10 +224,10 @@ class LockGrantRow(NamedTuple):
 
 
 class LockRequestRow(NamedTuple):
-    """What a waiter asks for, since feature level 5. It stands in the queue of each of its locks."""
+    """A waiter's request, since feature level 5. It is queued at each of its locks."""
 
     sequence: int
-    """As in `WaiterRow`. Who shares the lock and wants it alone has a negative one, and is first."""
+    """As in `WaiterRow`. Negative for an upgrade from shared to exclusive, which goes first."""
     session: str
     locks: str
     """JSON list of `messages.lock.WantedLock`."""
@@ -234,7 +236,8 @@ class LockRequestRow(NamedTuple):
 
 
 class LostLockRow(NamedTuple):
-    """A lock that an operator took from a session that does not know it yet (`forced_release.py`)."""
+    """A force-released lock whose session has not yet acknowledged the loss
+    (`forced_release.py`)."""
 
     session: str
     name: str
@@ -256,7 +259,7 @@ class PreparedQueryRow(NamedTuple):
 
 
 class PreparedQueryOwnerRow(NamedTuple):
-    """The token that created a prepared query, if the query counts toward the token's share."""
+    """The token that created a prepared query, if the query counts toward the token's quota."""
 
     id: str
     accessor: str
@@ -289,8 +292,8 @@ class SessionDetailsRow(NamedTuple):
 
 
 class EndingSessionRow(NamedTuple):
-    """A session that one of the next commands will end. The command that should have ended it had
-    already released as many keys as one command may (`sessions.py`)."""
+    """A session whose invalidation is deferred, because the command had used up its work budget
+    (`sessions.py`)."""
 
     id: str
     early: int
@@ -312,16 +315,16 @@ class AdmissionRow(NamedTuple):
 
 
 class DatacenterRow(NamedTuple):
-    """A joined datacenter. Archives don't contain this: another cluster joins by itself."""
+    """A joined datacenter. It is not archived: a different cluster must join on its own."""
 
     name: str
     cluster_id: str
     servers: str
     """JSON list of `messages.datacenter.ServerElsewhere`."""
     known_as: str
-    """The name of this cluster over there."""
+    """This cluster's name in the remote datacenter."""
     token: str
-    """The token that this cluster's own requests show there."""
+    """The token that this cluster presents to the remote datacenter."""
     create_index: int
     modify_index: int
 
@@ -336,7 +339,8 @@ class InvitationRow(NamedTuple):
 
 
 class OfferRow(NamedTuple):
-    """What a cluster may do here that joins with an invitation (`messages.datacenter.Offer`)."""
+    """The permissions offered to a cluster that joins with an invitation
+    (`messages.datacenter.Offer`)."""
 
     secret_sha256: str
     accessor: str
@@ -344,7 +348,7 @@ class OfferRow(NamedTuple):
 
 
 class DatacenterTokenRow(NamedTuple):
-    """The token that the servers of a joined datacenter show here. It proves who they are."""
+    """The token that authenticates the servers of a joined datacenter."""
 
     name: str
     accessor: str
@@ -363,7 +367,7 @@ class RestoreRow(NamedTuple):
 
 
 class GroupRow(NamedTuple):
-    """Another cluster on the same servers (`messages/groups.py`)."""
+    """A Raft group: another cluster on the same servers (`messages/groups.py`)."""
 
     name: str
     number: int
@@ -374,14 +378,14 @@ class GroupRow(NamedTuple):
 
 
 class HomeRow(NamedTuple):
-    """Where the keys with a prefix live, if not with all others. Archives don't contain this."""
+    """A shard map entry: the Raft group that owns a prefix. It is not archived."""
 
     prefix: str
     cluster: str
-    """Its name, or "" for this one."""
+    """The owner's name, or "" for this cluster."""
     stage: int
     epoch: int
-    """Raised each time that the keys are handed over, so that no claim to an earlier time counts."""
+    """Incremented on each handover, to fence off stale claims."""
     modify_index: int
 
 
@@ -477,8 +481,8 @@ def _declared(hint: Any) -> Declared:
 
 
 TABLES = {name: _declared(hint) for name, hint in get_type_hints(Tables, include_extras=True).items()}
-ACCESS_CONTROL = frozenset(name for name, one in TABLES.items() if one.facts.archived == "access control")
-ARCHIVED = frozenset(name for name, one in TABLES.items() if one.facts.archived)
-ADDED = frozenset(name for name, one in TABLES.items() if one.facts.since > FIRST) | {
+ACCESS_CONTROL = frozenset(name for name, declared in TABLES.items() if declared.facts.archived == "access control")
+ARCHIVED = frozenset(name for name, declared in TABLES.items() if declared.facts.archived)
+ADDED = frozenset(name for name, declared in TABLES.items() if declared.facts.since > FIRST) | {
     f"restored_{name}" for name in ARCHIVED
 }

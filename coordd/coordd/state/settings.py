@@ -15,15 +15,15 @@ _read = msgspec.json.Decoder(Autopilot).decode
 
 
 def set_autopilot(rows: Rows, command: SetAutopilot) -> Done:
-    given = command.settings
-    numbers = (given.last_contact_ms, given.max_trailing_logs, given.min_quorum, given.stabilization_ms)
+    settings = command.settings
+    numbers = (settings.last_contact_ms, settings.max_trailing_logs, settings.min_quorum, settings.stabilization_ms)
     if not all(0 <= number <= _LARGEST for number in numbers):
         raise Refused("invalid", f"the numbers of these settings are from 0 to {_LARGEST}")
     old = rows.settings.get(_AUTOPILOT)
     if command.cas is not None and command.cas != (old.modify_index if old is not None else 0):
         return Done(rows.index, ok=False)
     created = old.create_index if old is not None else rows.index
-    rows.settings.put(SettingRow(_AUTOPILOT, to_json(given), created, rows.index))
+    rows.settings.put(SettingRow(_AUTOPILOT, to_json(settings), created, rows.index))
     if command.admit is not None:
         rows.admission.put(AdmissionRow(_AUTOPILOT, int(command.admit)))
     rows.touch("settings")

@@ -67,12 +67,13 @@ def topic_of_range(key: str, end: str | None) -> Topic:
 
 
 def topic_to_watch(key: str, end: str | None) -> Topic:
-    """Return the narrowest topic that covers a key or range, also if its bounds are binary."""
+    """Return the narrowest topic that covers a key or range, even if its bounds are binary."""
     return (KV, key) if end is None else (KV_PREFIX, longest_prefix(key, end))
 
 
 class PrefixIndexes:
-    """A limited cache for the indexes of key prefixes: to find one takes a look at all its keys."""
+    """An LRU cache of the modify indexes of key prefixes. Computing one scans all keys under the
+    prefix."""
 
     def __init__(self) -> None:
         self.known: OrderedDict[str, int] = OrderedDict()

@@ -115,7 +115,7 @@ def coordinate(row: CoordinateRow) -> Coordinate:
 def pairs(found: Iterable[KvRow], following: str = "") -> KvPairs:
     return KvPairs(
         tuple(
-            [  # without names, as a range may have thousands: that takes half of the time
+            [  # positional arguments take half the time, and a range may have thousands
                 KvPair(key, value, unsigned(flags), created, modified, lock_index, version, session)
                 for key, flags, created, modified, lock_index, version, session, value in found
             ]
@@ -149,17 +149,17 @@ def _check_size(size: int) -> None:
 
 
 def folded_keys(keys: Iterable[str], query: KvList, following: str = "") -> Keys:
-    """Choose the keys that contain the text of the query, and cut each after the first separator
-    behind the prefix and the text. Each result comes once, in order."""
+    """Filter keys by the query's substring, and truncate each at the first separator after the
+    prefix and the match. Return the distinct results in order."""
     separator, wanted, start = query.separator, query.containing.lower(), len(query.prefix)
     if not (separator or wanted):
         return Keys(tuple(keys), following)
     folded: dict[str, None] = {}
     for key in keys:
-        found = key.lower().find(wanted, start) if wanted else start
-        if found < 0:
+        match_at = key.lower().find(wanted, start) if wanted else start
+        if match_at < 0:
             continue
-        end = key.find(separator, found + len(wanted)) if separator else -1
+        end = key.find(separator, match_at + len(wanted)) if separator else -1
         folded[key if end < 0 else key[: end + len(separator)]] = None
     return Keys(tuple(folded), following)
 

@@ -1,8 +1,8 @@
-"""Claims: how etcd's clients ask for a lock, or stand for election.
+"""Claims: the keys with which etcd clients request a lock or campaign in an election.
 
-To take the lock `jobs`, an etcd client puts the key `jobs/694d8a` and attaches it to its lease
-694d8a. The client whose key below `jobs/` was created first has the lock. Clients of coordd and
-Consul keep them out with an older key, `jobs/.lock` (`locks/keys.py`).
+To acquire the lock `jobs`, an etcd client puts the key `jobs/694d8a` with its lease 694d8a. The
+client with the oldest key under `jobs/` holds the lock. coordd and Consul clients exclude etcd
+clients with an older key, `jobs/.lock` (`locks/keys.py`).
 """
 
 from coordd.messages.keyspace import LEASE, lease_session
@@ -12,7 +12,7 @@ from coordd.state.topics import prefix_range
 from coordd.types import Index
 
 LOCK_KEY = "/.lock"
-"""What follows the lock's name in its key, as Consul's clients have it."""
+"""The suffix that Consul clients append to a lock's name to form its key."""
 LOCK_FLAGS = 0x2DDCCBC058A50C18
 """The flags with which Consul's clients mark the key `NAME/.lock`."""
 BY_KEY = "key"
@@ -30,17 +30,17 @@ def first(rows: Rows, name: str) -> KvRow | None:
         return None
     where, bounds = prefix_range("key", f"{name}/")
     number = f"ltrim(replace(substr(session, {len(LEASE) + 1}), '-', ''), '0')"
-    found = rows.kv.select(
+    claims = rows.kv.select(
         f"WHERE {where} AND session <> '' AND session LIKE ? AND substr(key, ?) = {number}"
         " ORDER BY create_index, key LIMIT 1",
         (*bounds, f"{LEASE}%", len(name) + 2),
     )
-    return found[0] if found else None
+    return claims[0] if claims else None
 
 
 def waiting(rows: Rows, name: str) -> KvRow | None:
-    """Return the oldest claim that others must wait for, from level 6 on. If an older key
-    `NAME/.lock` holds somebody's data or a semaphore, the claim never gets its turn."""
+    """Return the oldest claim that others must wait for, from level 6 on. A claim is never granted
+    if an older key `NAME/.lock` holds user data or a semaphore."""
     claim = first(rows, name) if rows.feature_level >= 6 else None
     key = rows.kv.get(name + LOCK_KEY) if claim is not None else None
     if claim is None or key is None or key.session or key.create_index > claim.create_index:
@@ -49,13 +49,13 @@ def waiting(rows: Rows, name: str) -> KvRow | None:
 
 
 def since(rows: Rows, name: str) -> Index:
-    """Return when that claim was made, as an index, or NEVER."""
+    """Return the create index of the oldest waiting claim, or NEVER."""
     claim = waiting(rows, name)
     return claim.create_index if claim is not None else NEVER
 
 
 def close_free_locks(rows: Rows) -> None:
-    """Give every delayed or reserved lock its key, because claims are about to count."""
+    """Create the key of every delayed or reserved lock, because claims are about to take effect."""
     lacks_key = (
         "SELECT name FROM locks WHERE holder = '' AND NOT EXISTS (SELECT 1 FROM kv WHERE key = name || ? AND flags = ?)"
     )
@@ -63,7 +63,8 @@ def close_free_locks(rows: Rows) -> None:
 
 
 def note_change(rows: Rows, key: str, session: str) -> None:
-    """Let the lock follow its key, which this session has taken or given back."""
+    """Schedule a lock for re-evaluation, because this session acquired or released its key or a
+    claim."""
     if key.endswith(LOCK_KEY) and rows.feature_level >= 2:
         rows.unsettled.add(key.removesuffix(LOCK_KEY))
     elif session and rows.feature_level >= 5 and is_claim(key, session):

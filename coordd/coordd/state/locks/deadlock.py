@@ -1,5 +1,8 @@
-"""Finds out who waits for whom at locks: each for the holders that exclude it, and for the waiter
-before it. A circle ends only if somebody in it gives up or loses a lock."""
+"""Deadlock detection on the wait-for graph of locks.
+
+A waiter waits for the holders that exclude it, and for the waiter ahead of it. A deadlock persists
+until one of its sessions gives up or loses a lock.
+"""
 
 from collections.abc import Mapping, Sequence
 
@@ -15,13 +18,13 @@ from coordd.state.schema import LockGrantRow, LockRequestRow, WaiterRow
 from coordd.types import Index
 
 _MAX_SESSIONS = 1_000
-"""Sessions that are looked at for one request, which takes some 50 ms."""
+"""Maximum sessions visited per request, which takes about 50 ms."""
 _MAX_WAITS = 10_000
 _MAX_HOLDERS = 64
 
 
 def refuse_circle(rows: Rows, asked: LockRequestRow) -> None:
-    """Raises: Refused if this request would wait for somebody who waits for its session."""
+    """Raises: Refused if queueing this request would cause a deadlock."""
     look = _Look(rows, rows.limits.holders_of_one_lock)
     waits_for, seen = look.blocked_by(asked), set[str]()
     while waits_for:
@@ -38,41 +41,43 @@ def refuse_circle(rows: Rows, asked: LockRequestRow) -> None:
 
 
 def graph(rows: Rows, query: GetLockGraph, authorizer: Authorizer, accessor: str) -> LockGraph:
-    found: list[WaiterRow] = []
+    waiters: list[WaiterRow] = []
     for where, bounds in pages.readable(query.prefix, "", authorizer, of="lock"):
         tail = f"{where} ORDER BY name, sequence LIMIT ?"
-        found += rows.lock_waiters.select(tail, (*bounds, _MAX_WAITS + 1 - len(found)))
+        waiters += rows.lock_waiters.select(tail, (*bounds, _MAX_WAITS + 1 - len(waiters)))
     look, waits = _Look(rows, _MAX_HOLDERS), []
-    for waiter in found[:_MAX_WAITS]:
+    for waiter in waiters[:_MAX_WAITS]:
         blocked_by = look.blocked_at(lock_waits.wanted_at(rows, waiter), waiter.session, waiter.sequence)
         waits.append(LockWait(waiter.name, waiter.session, tuple(dict.fromkeys(blocked_by))))
     edges: dict[str, list[str]] = {}
-    for one in waits:
-        edges.setdefault(one.session, []).extend(one.blocked_by)
-    return LockGraph(tuple(waits), tuple(circles(edges)), len(found) > _MAX_WAITS or look.partial)
+    for wait in waits:
+        edges.setdefault(wait.session, []).extend(wait.blocked_by)
+    return LockGraph(tuple(waits), tuple(circles(edges)), len(waiters) > _MAX_WAITS or look.partial)
 
 
 class _Look:
-    """Reads the holders of each lock once."""
+    """Computes wait-for edges, reading each lock's holders once."""
 
     def __init__(self, rows: Rows, maximum: int) -> None:
         self._rows = rows
         self._maximum = maximum
         self._holders: dict[str, list[LockGrantRow]] = {}
         self.partial = False
-        """Whether some lock has more holders than were looked at."""
+        """Whether any lock's holder list was truncated."""
 
     def blocked_by(self, request: LockRequestRow) -> list[str]:
         return [
-            session for one in wanted_by(request) for session in self.blocked_at(one, request.session, request.sequence)
+            session
+            for wanted in wanted_by(request)
+            for session in self.blocked_at(wanted, request.session, request.sequence)
         ]
 
     def blocked_at(self, wanted: WantedLock, session: str, sequence: Index) -> list[str]:
         """Return the holders that exclude this waiter, and the waiter before it."""
         holders = [
-            one.session
-            for one in self._present(wanted.name)
-            if one.session != session and not (wanted.shared and one.shared)
+            other.session
+            for other in self._present(wanted.name)
+            if other.session != session and not (wanted.shared and other.shared)
         ]
         before = self._rows.lock_waiters.column(
             "session", "WHERE name = ? AND sequence < ? ORDER BY sequence DESC LIMIT 1", (wanted.name, sequence)
@@ -81,18 +86,19 @@ class _Look:
 
     def _present(self, name: str) -> list[LockGrantRow]:
         if name not in self._holders:
-            found = lock_holders.present(self._rows, name)
-            self.partial = self.partial or len(found) > self._maximum
-            self._holders[name] = found[: self._maximum]
+            holders = lock_holders.present(self._rows, name)
+            self.partial = self.partial or len(holders) > self._maximum
+            self._holders[name] = holders[: self._maximum]
         return self._holders[name]
 
 
 def circles(edges: Mapping[str, Sequence[str]]) -> list[tuple[str, ...]]:
-    """Return the groups of sessions that wait for each other: Tarjan's components, not recursive."""
+    """Return the groups of deadlocked sessions, with Tarjan's strongly connected components
+    (iterative)."""
     order: dict[str, int] = {}
     lowest: dict[str, int] = {}
     open_nodes: dict[str, None] = {}
-    found = []
+    components = []
     for start in sorted(edges):
         path = [(start, iter(edges[start]))] if start not in order else []
         while path:
@@ -115,5 +121,5 @@ def circles(edges: Mapping[str, Sequence[str]]) -> list[tuple[str, ...]]:
                     while node in open_nodes:
                         group.append(open_nodes.popitem()[0])
                     if len(group) > 1:
-                        found.append(tuple(sorted(group)))
-    return sorted(found)
+                        components.append(tuple(sorted(group)))
+    return sorted(components)

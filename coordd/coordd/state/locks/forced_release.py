@@ -1,12 +1,12 @@
-"""Forced release: an operator takes a lock from its holder, who may believe to have it.
+"""Forced release: an operator revokes a lock from a holder that may still believe it holds it.
 
-Nobody else gets the lock before the holder has answered that it knows (`ReleaseLocks`), or the TTL
-of its session is over: a holder that can't renew its session stops by then. A holder that took the
-lock by `LockAcquire` or by its key only notices that its renewals are refused, so its session ends
-as a whole. So does that of a key which is no lock (`views.locked_keys`).
+The lock is not granted again until the holder acknowledges (`ReleaseLocks`) or its session's TTL
+has passed, by which time a holder that can't renew has stopped. A holder that used `LockAcquire` or
+the lock's key can only notice failed renewals, so its whole session is invalidated. The same
+applies to the holder of a plain locked key (`views.locked_keys`).
 
-The TTL counts from the moment at which the command was proposed. Until it is applied, the leader
-renews no session (`server/requests/writes.py`).
+The TTL counts from when the command was proposed. The leader renews no session until it is applied
+(`server/requests/writes.py`).
 """
 
 from coordd.messages.command import Done
@@ -26,7 +26,7 @@ def apply(rows: Rows, command: ForceLockRelease) -> Done:
     check_name("reason", command.reason, length=256)
     if command.of_key:
         return _end_holder_of_key(rows, command)
-    holders = [one for one in lock_holders.present(rows, command.name) if command.token in (0, one.token)]
+    holders = [grant for grant in lock_holders.present(rows, command.name) if command.token in (0, grant.token)]
     for holder in holders:
         session = rows.sessions.need(holder.session)
         until = sessions.surely_known(rows, session)

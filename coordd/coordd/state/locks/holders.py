@@ -1,23 +1,22 @@
-"""Who holds each lock, and who held it last.
+"""Current and past holders of each lock.
 
-A session can hold a lock in six ways. The functions here describe the holder by a `LockGrantRow` in
-each case, so other modules need not know where that is stored:
+A session can hold a lock in six ways. This module represents each as a `LockGrantRow`, so other
+modules need not know how it is stored:
 
-| How the session holds the lock      | `locks.holder`, `.mode` | `lock_grants.place_until` | key  |
-|-------------------------------------|-------------------------|---------------------------|------|
-| alone                               | session, `exclusive`    | 0                         | held |
-| alone, since before feature level 5 | session, `exclusive`    | no row                    | held |
-| alone, by its key (Consul)          | session, `key`          | 0                         | held |
-| alone, by a claim (etcd)            | session, `key`          | 0                         | none |
-| shared                              | "", `shared`            | `NEVER`                   | free |
-| one of several places               | "", `shared`            | `NEVER`                   | free |
+    How the session holds the lock       locks.holder, .mode   lock_grants.place_until   key
+    exclusive                            session, exclusive    0                         held
+    exclusive, from before level 5       session, exclusive    no row                    held
+    exclusive, by its key (Consul)       session, key          0                         held
+    exclusive, by a claim (etcd)         session, key          0                         none
+    shared                               "", shared            NEVER                     free
+    a semaphore slot                     "", shared            NEVER                     free
 
-The key is `NAME/.lock` (`locks/keys.py`): held by the session, free, or not there. If a session
-that shares the lock or has a place dies, `ended` says when, and the place stays taken until the
-lock delay is over (`place_until`). Past holders have `ended` and no `place_until`.
+The key is `NAME/.lock` (`locks/keys.py`). If the session of a shared or semaphore holder dies,
+`ended` records when, and its slot stays occupied until the lock delay expires (`place_until`). Past
+holders have `ended` and no `place_until`.
 
-A fencing token is the index of the entry that made the grant. If one entry makes several grants of
-a lock, the later ones get the next numbers.
+A fencing token is the index of the entry that made the grant. If one entry grants a lock several
+times, the later grants get the following numbers.
 """
 
 from collections.abc import Callable
@@ -31,7 +30,7 @@ from coordd.types import Index
 
 _TAKEN = "WHERE name = ? AND place_until > 0"
 _HAS_PLACE = "place_until > 0 AND ended = 0"
-"""The session shares the lock, or has one of its places."""
+"""The session shares the lock, or holds a semaphore slot."""
 _PAST = "INDEXED BY past_holders WHERE name = ? AND ended > 0 AND place_until = 0"
 """Names the index: SQLite would read all rows of the lock, of which there may be thousands."""
 _OLDEST_AT_ONCE = 4
@@ -39,7 +38,7 @@ _user = msgspec.json.Decoder(LockUser).decode
 
 
 def user_of(column: str) -> LockUser:
-    """Return who holds a lock or waits for it, from the column `user`."""
+    """Decode the column `user`, which describes a holder or waiter."""
     return _user(column) if column else LockUser()
 
 
@@ -58,18 +57,20 @@ def grant(rows: Rows, wanted: WantedLock, session: str, user: str) -> Index:
 
 
 def end(rows: Rows, holder: LockGrantRow, how: LockEnd, reason: str = "", place_until: int = 0) -> None:
-    """Note that somebody no longer holds the lock. Only the last few past holders are kept."""
+    """Record that a holder no longer holds the lock. Only the last few past holders are
+    retained."""
     if rows.feature_level < 5:
         return
     maximum = rows.limits.past_holders_of_one_lock
     newest = not holder.place_until and rows.now > 0 and maximum > 0
-    if newest:  # who held it alone has the highest token: the others are known before anything of this lock has changed
+    if newest:  # an exclusive holder has the highest token, so the others can be pruned first, without a flush
         _keep_last(rows, holder.name, maximum - 1)
     rows.lock_grants.put(holder._replace(ended=rows.now, how=how, reason=reason, place_until=place_until))
     if not place_until and not newest:
         _keep_last(rows, holder.name, maximum)
     if rows.lock_grants.count > rows.limits.lock_holders:
-        # A token that this entry could give again must be known to the next grant; below level 6 one is forgotten.
+        # The next grant must see any token that this entry could reissue; below level 6 one is
+        # forgotten.
         known = rows.index - (rows.feature_level >= 6)
         which = (
             f"WHERE ended > 0 AND place_until = 0 AND token <= ? ORDER BY ended, name, token LIMIT {_OLDEST_AT_ONCE}"
@@ -79,7 +80,7 @@ def end(rows: Rows, holder: LockGrantRow, how: LockEnd, reason: str = "", place_
 
 def _keep_last(rows: Rows, name: str, maximum: int) -> None:
     which = f"{_PAST} ORDER BY token DESC LIMIT -1 OFFSET ?"
-    _forget(rows, which, (name, maximum), lambda one: one.ended > 0)
+    _forget(rows, which, (name, maximum), lambda row: row.ended > 0)
 
 
 def _forget(
@@ -90,7 +91,8 @@ def _forget(
 
 
 def alone(rows: Rows, lock: LockRow) -> LockGrantRow:
-    """Return who holds this lock alone. That may have been so since before level 5, without a row."""
+    """Return the lock's exclusive holder. A grant from before level 5 has no row, so one is
+    synthesized."""
     known = rows.lock_grants.get(lock.name, lock.token) if rows.feature_level >= 5 else None
     return known or LockGrantRow(lock.name, lock.token, lock.holder)
 
@@ -111,11 +113,11 @@ def held(rows: Rows, name: str, session: str) -> LockGrantRow | None:
 
 
 def of_session(rows: Rows, session: str) -> list[LockGrantRow]:
-    """Return all that the session holds: the locks that it holds alone, then the others, by name."""
+    """Return the session's grants: exclusive locks first, then the others, each sorted by name."""
     locks = rows.locks.select("WHERE holder <> '' AND holder = ? ORDER BY name", (session,))
     tail = f"WHERE session = ? AND {_HAS_PLACE} ORDER BY name, token"
-    places = rows.lock_grants.select(tail, (session,)) if rows.lock_grants.count else []
-    return [alone(rows, lock) for lock in locks] + places
+    slots = rows.lock_grants.select(tail, (session,)) if rows.lock_grants.count else []
+    return [alone(rows, lock) for lock in locks] + slots
 
 
 def count_of_session(rows: Rows, session: str) -> int:
@@ -126,9 +128,9 @@ def count_of_session(rows: Rows, session: str) -> int:
 
 
 def sessions(rows: Rows) -> set[str]:
-    found = rows.locks.column("holder", "WHERE holder <> ''")
-    found += rows.lock_grants.column("session", f"WHERE {_HAS_PLACE}")
-    return {str(one) for one in found}
+    holders = rows.locks.column("holder", "WHERE holder <> ''")
+    holders += rows.lock_grants.column("session", f"WHERE {_HAS_PLACE}")
+    return {str(session) for session in holders}
 
 
 def past(rows: Rows, name: str) -> list[LockGrantRow]:
@@ -137,7 +139,7 @@ def past(rows: Rows, name: str) -> list[LockGrantRow]:
 
 
 def _share(rows: Rows, name: str, session: str) -> LockGrantRow | None:
-    """Return what the session holds of a shared or counting lock, or None."""
+    """Return the session's grant of a shared lock or semaphore, or None."""
     if not rows.lock_grants.count:
         return None
     tail = f"WHERE session = ? AND +name = ? AND {_HAS_PLACE}"
@@ -145,39 +147,42 @@ def _share(rows: Rows, name: str, session: str) -> LockGrantRow | None:
 
 
 def drop_share(rows: Rows, name: str, session: str) -> None:
-    """Forget the session's place: it has the lock alone now, under another token."""
+    """Delete the session's shared grant after an upgrade to exclusive, which has a new fencing
+    token."""
     if (before := _share(rows, name, session)) is not None:
         rows.lock_grants.delete(name, before.token)
 
 
 def are_taken(rows: Rows, name: str, places: int, *, but: str = "") -> bool:
-    """Return whether so many places are taken, not counting that of the session `but`. A dead
-    session with the same id was another one, and its lock delay counts, except at level 5."""
+    """Return whether at least `slots` slots are occupied, not counting the session `but`. A dead
+    session with the same id is a different session, and its lock delay counts, except at level
+    5."""
     if not rows.lock_grants.count:
         return False
     others = "session <> ? OR ended > 0" if rows.feature_level >= 6 else "session <> ?"
     which = f"{_TAKEN} AND ({others}) LIMIT ?"
-    taken = rows.lock_grants.column("1", which, (name, but, places), lambda one: one.place_until > 0)
+    taken = rows.lock_grants.column("1", which, (name, but, places), lambda row: row.place_until > 0)
     return len(taken) == places
 
 
 def places(rows: Rows, name: str) -> int | None:
-    """Return how many places the lock has, 0 if it is shared, or None if nobody takes one."""
-    found = rows.lock_grants.column("places", f"{_TAKEN} LIMIT 1", (name,)) if rows.lock_grants.count else []
-    return int(found[0]) if found else None
+    """Return the semaphore's limit, 0 for a shared lock, or None if no slot is occupied."""
+    limits = rows.lock_grants.column("places", f"{_TAKEN} LIMIT 1", (name,)) if rows.lock_grants.count else []
+    return int(limits[0]) if limits else None
 
 
 def under(rows: Rows, name: str, token: Index) -> LockGrantRow | None:
-    """Return who holds the lock under exactly this token, or None."""
+    """Return the current holder with exactly this fencing token, or None."""
     lock = rows.locks.get(name)
     if lock is not None and lock.holder:
         return alone(rows, lock) if lock.token == token else None
-    found = rows.lock_grants.get(name, token) if rows.lock_grants.count else None
-    return found if found is not None and found.place_until and not found.ended else None
+    row = rows.lock_grants.get(name, token) if rows.lock_grants.count else None
+    return row if row is not None and row.place_until and not row.ended else None
 
 
 def free_due_places(rows: Rows) -> set[str]:
-    """Free places whose lock delay is over, a limited number at a time. Returns their locks."""
+    """Free a bounded number of slots whose lock delay has expired. Return the names of their
+    locks."""
     if not rows.lock_grants.count:
         return set()
     due = rows.lock_grants.select(
@@ -192,6 +197,6 @@ def free_due_places(rows: Rows) -> set[str]:
 
 
 def next_due(rows: Rows) -> int:
-    """Return when the next such delay is over, or 0."""
+    """Return when the next slot's lock delay expires, or 0."""
     time = rows.lock_grants.scalar("min(place_until)", "WHERE place_until > 0")
     return time if time < NEVER else 0

@@ -1,10 +1,11 @@
-"""The key `NAME/.lock`, by which clients of Consul and etcd see the lock NAME, and take it.
+"""The key `NAME/.lock`, through which Consul and etcd clients see and acquire the lock NAME.
 
-From level 2 on the key and the lock are one: the key is refused while another session has the lock
-(`waits.may_take_key`), and the lock follows the key (`claims.note_change`).
+From level 2 on the key and the lock are kept in sync: the key can't be acquired while another
+session holds the lock (`wait_queue.may_take_key`), and the lock follows the key
+(`claims.note_change`).
 
-etcd's clients look at nothing but older keys below NAME (`locks/claims.py`). So while the lock is
-shared, delayed or reserved, its key stays there without a session, and looks older than theirs.
+etcd clients only check for older keys under NAME (`locks/claims.py`). So while the lock is shared,
+delayed or reserved, its key remains without a session and appears older than their claims.
 """
 
 from coordd.messages.keyspace import LEASE
@@ -25,10 +26,9 @@ def is_semaphore(rows: Rows, name: str) -> bool:
 
 
 def next_holder(rows: Rows, name: str, before: Index) -> str:
-    """Return the session that a free lock goes to, or "". That is the one that has taken its key,
-    or the one with the oldest claim, unless that is newer than `before`. What earlier holders have
-    left of the key is deleted then, because etcd's clients wait for that. Below level 6 claims go
-    first, and wait for any key."""
+    """Return the session that gets a free lock, or "": the holder of its key, or else the oldest
+    claim unless that is newer than `before`. If a claim wins, a leftover key is deleted, because
+    etcd clients wait for that. Below level 6 claims have priority, and wait for any key."""
     if rows.feature_level < 6:
         return lock_claims.holder_by_key(rows, name)
     row = rows.kv.get(name + LOCK_KEY)
@@ -43,8 +43,8 @@ def next_holder(rows: Rows, name: str, before: Index) -> str:
 
 
 def take(rows: Rows, name: str, session: str) -> None:
-    """Show a lock that was granted to Consul's clients, by its key. From level 5 on the key loses
-    the last holder's value, which observers of an election would take for the new leader's."""
+    """Write the key of a granted lock, for Consul clients. From level 5 on this clears the previous
+    holder's value, which election observers would mistake for the new leader's."""
     key = name + LOCK_KEY
     if len(key.encode()) > kv.longest_key(rows) or is_copy(rows, key):
         return
@@ -72,7 +72,7 @@ def take(rows: Rows, name: str, session: str) -> None:
 
 
 def mark(rows: Rows, name: str) -> None:
-    """Show by the lock's key that it is in use, although no session has it alone."""
+    """Mark the lock's key as in use, although the lock has no exclusive holder."""
     row = rows.kv.get(name + LOCK_KEY)
     if row is None or (
         rows.feature_level >= 6 and row.flags != LOCK_FLAGS and lock_claims.since(rows, name) < row.create_index
@@ -81,17 +81,17 @@ def mark(rows: Rows, name: str) -> None:
 
 
 def keep_closed(rows: Rows) -> None:
-    """Make the keys anew that keep etcd's clients out of delayed locks, after a restore."""
+    """After a restore, recreate the keys that keep etcd clients out of delayed locks."""
     if rows.key_history.count:
         delayed = rows.locks.column("name", "WHERE delayed_until > ?", (rows.now,))
-        places = rows.lock_grants.column("name", "WHERE place_until > ?", (rows.now,))
-        for name in sorted({str(one) for one in (*delayed, *places)}):
+        semaphores = rows.lock_grants.column("name", "WHERE place_until > ?", (rows.now,))
+        for name in sorted({str(lock_name) for lock_name in (*delayed, *semaphores)}):
             mark(rows, name)
 
 
 def close(rows: Rows, name: str, session: str) -> None:
-    """Take the session off the lock's key, and keep the key. If it were deleted and made again,
-    those of etcd's clients who wait would get in."""
+    """Detach the session from the lock's key, but keep the key. Deleting and recreating it would
+    let waiting etcd clients in."""
     _withdraw_claim(rows, name, session)
     row = rows.kv.get(name + LOCK_KEY)
     if row is None:

@@ -1,24 +1,23 @@
-"""Locks with a queue and fencing tokens.
+"""FIFO locks with fencing tokens.
 
-A lock is held by one session alone, shared by many, or has a number of places (a counting lock). s1
-holds `nightly` under the token 812, the index of the log entry that granted it. s2 waits, and gets
-it under 840 when s1 releases it. Storage that has seen 840 can refuse a late write of s1 under 812.
-If s1 had died instead, the lock would stay free for its session's lock delay, 15 s by default,
-because s1 may still be at work.
+A lock is exclusive, shared, or a counting semaphore. For example, s1 holds `nightly` with the
+fencing token 812, the index of the log entry that granted it. s2 waits, and gets the token 840 when
+s1 releases. Storage that has seen 840 can reject a late write from s1 with 812. If s1 had died
+instead, the lock would be unavailable for its session's lock delay, 15 s by default, because s1 may
+still be working.
 
-**Order.** A request for one or several locks waits under one number, the index of its entry, in the
-queue of each of its locks. It is granted as a whole, once it is first in all these queues and no
-holder excludes it. So nobody is overtaken: a reader waits behind a writer that came before.
-Requests that hold nothing never block each other for good, because the lowest number is first
-wherever it waits. One exception: who shares a lock and wants it alone goes first, since the others
-wait for that session anyway. Claims of etcd's clients (`locks/claims.py`) stand in the same order.
-Below feature level 6 they go first.
+**Order.** A request for one or more locks joins each lock's queue with one sequence number, the
+index of its entry. It is granted atomically once it heads all those queues and no holder excludes
+it. So there is no overtaking: a reader waits behind an earlier writer. Requests that hold nothing
+can't deadlock, because the lowest number heads every queue it is in. The exception to FIFO is an
+upgrade from shared to exclusive, which goes first because the others wait for that session anyway.
+etcd claims (`locks/claims.py`) follow the same order; below feature level 6 they have priority.
 
-**Time.** Each command carries the time, and before it is run, lock delays and waiting times that
-are over by then are ended.
+**Time.** Each command carries a timestamp. Lock delays and wait deadlines that are due expire
+before it runs.
 
-**Keys.** From level 2 on, the key `NAME/.lock` is the same lock, as `consul lock NAME` takes it
-(`locks/keys.py`). Before level 5 a lock is always held alone, and a request is for one lock.
+**Keys.** From level 2 on, the key `NAME/.lock` that `consul lock NAME` acquires is the same lock
+(`locks/keys.py`). Before level 5 locks are exclusive, and a request names one lock.
 """
 
 from coordd.messages.command import Done, LockAcquire, LockCancel, LockGrant, LockRelease
@@ -39,7 +38,7 @@ from coordd.types import Index
 _EXCLUSIVE, _SHARED = "exclusive", "shared"
 """Modes of a lock that was not taken by its key (`claims.BY_KEY`)."""
 _GROUP = 256
-"""Waiters that are read together, once the first of them has got a lock that others can have too."""
+"""Waiters read per batch, once the first has been granted a lock that admits more holders."""
 
 
 # --- commands ----------------------------------------------------------------------------------------------------------
@@ -47,12 +46,12 @@ _GROUP = 256
 
 def acquire(rows: Rows, command: LockAcquire) -> LockGrant:
     check_name("lock name", command.name)
-    found = _take(rows, AcquireLocks(command.session, (WantedLock(command.name),), command.wait_ms), "")
-    return LockGrant(rows.index, found.token, found.position, found.holder)
+    result = _take(rows, AcquireLocks(command.session, (WantedLock(command.name),), command.wait_ms), "")
+    return LockGrant(rows.index, result.token, result.position, result.holder)
 
 
 def acquire_several(rows: Rows, command: AcquireLocks) -> AcquiredLocks:
-    if not 1 <= len({one.name for one in command.locks}) == len(command.locks) <= MAX_LOCKS:
+    if not 1 <= len({wanted.name for wanted in command.locks}) == len(command.locks) <= MAX_LOCKS:
         raise Refused("invalid", f"a request names 1 to {MAX_LOCKS} locks, each once")
     maximum = rows.limits.holders_of_one_lock
     for one in command.locks:
@@ -90,15 +89,15 @@ def release_several(rows: Rows, command: ReleaseLocks) -> Done:
 def _take(rows: Rows, command: AcquireLocks, user: str) -> AcquiredLocks:
     session, wanted = command.session, command.locks
     _check_possible(rows, command)
-    for one in wanted:
-        _settle_one(rows, one.name)  # the passing of time may have freed it just now
+    for entry in wanted:
+        _settle_one(rows, entry.name)  # it may have just become free
     held = [lock_holders.held(rows, one.name, session) for one in wanted]
     if len(wanted) == 1 and held[0] is not None and not _is_as_held(held[0], wanted[0]):
         return _change(rows, command, held[0], user)
     tokens = tuple(row.token for one, row in zip(wanted, held, strict=True) if row and _is_as_held(row, one))
     if len(tokens) == len(wanted):
         if len(wanted) == 1:
-            _stop_waiting(rows, wanted[0].name, session)  # it has the lock shared, and was to have it alone
+            _stop_waiting(rows, wanted[0].name, session)  # cancel a pending upgrade to exclusive
         return _granted(rows, session, tokens)
     if any(held):
         raise Refused("conflict", "this session holds some of these locks already: release them first")
@@ -107,7 +106,7 @@ def _take(rows: Rows, command: AcquireLocks, user: str) -> AcquiredLocks:
         raise Refused("conflict", "this session waits to hold these locks in another way: release them first")
     if request is None and all(lock_waits.is_open(rows, one) for one in wanted):
         if rows.locks.count + rows.lock_waiters.count + len(wanted) > rows.limits.held_by_one_session:
-            _check_held(rows, session, len(wanted))  # else all sessions together have no more
+            _check_held(rows, session, len(wanted))  # otherwise even the total is within the limit
         return _granted(rows, session, tuple(_grant(rows, one, session, user) for one in wanted))
     return _wait(rows, command, request, LockRequestRow(rows.index, session, to_json(wanted), user, rows.now))
 
@@ -121,24 +120,24 @@ def _check_possible(rows: Rows, command: AcquireLocks) -> None:
         raise Refused("invalid", "wait must not be negative")
     if rows.sessions.get(command.session) is None:
         raise Refused("invalid", f"invalid session {command.session[:64]!a}")
-    for one in command.locks:
-        if rows.feature_level >= 2 and lock_keys.is_semaphore(rows, one.name):
-            raise Refused("conflict", f"{one.name[:64]!a} is a semaphore of Consul's clients, and no lock")
+    for wanted in command.locks:
+        if rows.feature_level >= 2 and lock_keys.is_semaphore(rows, wanted.name):
+            raise Refused("conflict", f"{wanted.name[:64]!a} is a semaphore of Consul's clients, and no lock")
         if rows.feature_level < 5:
             continue
-        if (lost := rows.lost_locks.get(command.session, one.name)) is not None:
-            raise Refused("lock-lost", f"an operator has released lock {one.name[:64]!a}: {lost.reason}")
+        if (lost := rows.lost_locks.get(command.session, wanted.name)) is not None:
+            raise Refused("lock-lost", f"an operator has released lock {wanted.name[:64]!a}: {lost.reason}")
         maximum = rows.limits.holders_of_one_lock
-        if one.shared and lock_holders.are_taken(rows, one.name, maximum, but=command.session):
+        if wanted.shared and lock_holders.are_taken(rows, wanted.name, maximum, but=command.session):
             raise Refused("busy", f"{maximum} sessions share this lock already; try again later")
-        said = lock_waits.places(rows, one.name)
-        if said not in (None, one.places):
-            has = f"has {said} places" if said else "has no places"
-            raise Refused("conflict", f"lock {one.name[:64]!a} {has}, as those say who hold it or wait for it")
+        agreed_limit = lock_waits.places(rows, wanted.name)
+        if agreed_limit not in (None, wanted.places):
+            has = f"has {agreed_limit} places" if agreed_limit else "has no places"
+            raise Refused("conflict", f"lock {wanted.name[:64]!a} {has}, as those say who hold it or wait for it")
 
 
 def _change(rows: Rows, command: AcquireLocks, held: LockGrantRow, user: str) -> AcquiredLocks:
-    """Let a session that has the lock share it from now on, or have it alone."""
+    """Downgrade the session's lock to shared, or upgrade it to exclusive."""
     (wanted,) = command.locks
     name, session = wanted.name, command.session
     if wanted.shared:
@@ -160,7 +159,7 @@ def _change(rows: Rows, command: AcquireLocks, held: LockGrantRow, user: str) ->
 
 
 def _wait(rows: Rows, command: AcquireLocks, request: LockRequestRow | None, new: LockRequestRow) -> AcquiredLocks:
-    """Put the session into the queues, move its deadline, or take it out if it does not wait."""
+    """Enqueue the request or update its deadline. With `wait_ms` 0, dequeue it."""
     wanted = command.locks
     lock, holder = lock_waits.obstacle(rows, wanted, command.session)
     if command.wait_ms == 0:
@@ -171,16 +170,18 @@ def _wait(rows: Rows, command: AcquireLocks, request: LockRequestRow | None, new
     if request is None:
         request = new
         lock_waits.check_room(rows, wanted)
-        if _check_held(rows, command.session, len(wanted)) and command.refuse_circle:  # else nobody can wait for it
+        if (
+            _check_held(rows, command.session, len(wanted)) and command.refuse_circle
+        ):  # a session without locks blocks no one
             lock_graph.refuse_circle(rows, request)
         if rows.feature_level >= 5:
             rows.lock_requests.put(request)
-    for one in wanted:
-        if rows.locks.get(one.name) is None:  # it is free, and kept for this request
-            rows.locks.put(LockRow(one.name, "", 0, _EXCLUSIVE, 0))
-            _keep_out_claims(rows, one.name)
-        rows.lock_waiters.put(WaiterRow(one.name, request.sequence, request.session, deadline))
-        _touch(rows, one.name, request.session)
+    for entry in wanted:
+        if rows.locks.get(entry.name) is None:  # free, but reserved for this request
+            rows.locks.put(LockRow(entry.name, "", 0, _EXCLUSIVE, 0))
+            _keep_out_claims(rows, entry.name)
+        rows.lock_waiters.put(WaiterRow(entry.name, request.sequence, request.session, deadline))
+        _touch(rows, entry.name, request.session)
     rows.due(deadline)
     return AcquiredLocks(
         rows.index, position=lock_waits.position(rows, wanted, request.sequence), lock=lock, holder=holder
@@ -201,11 +202,12 @@ def _check_held(rows: Rows, session: str, more: int) -> int:
     return held
 
 
-# --- giving back -------------------------------------------------------------------------------------------------------
+# --- releasing -------------------------------------------------------------------------------------------------------
 
 
 def _give_back(rows: Rows, name: str, session: str) -> bool:
-    """Take the lock, and the place in its queue, from the session. Returns whether it had either."""
+    """Release the session's lock and cancel its wait. Return whether it held or waited for the
+    lock."""
     knows = _note_known(rows, name, session)
     waited = _stop_waiting(rows, name, session)
     held = lock_holders.held(rows, name, session) if session else None
@@ -215,7 +217,7 @@ def _give_back(rows: Rows, name: str, session: str) -> bool:
 
 
 def _note_known(rows: Rows, name: str, session: str) -> bool:
-    """End the delay of a lock that an operator has taken from this session, which knows it now."""
+    """Acknowledge a forced release, which ends the lock's delay early."""
     lost = rows.lost_locks.get(session, name)
     if lost is None:
         return False
@@ -246,14 +248,15 @@ def release_session(rows: Rows, session: str, until: int) -> int:
 
 
 def free(rows: Rows, holder: LockGrantRow, delayed_until: int, how: LockEnd = "released", reason: str = "") -> None:
-    """Take the lock from this holder. Others can have it from `delayed_until` on, or at once for 0."""
+    """Release this holder's grant. The lock is available from `delayed_until`, or immediately if
+    that is 0."""
     name, session = holder.name, holder.session
     lock = rows.locks.need(name)
     if holder.place_until:
         lock_holders.end(rows, holder, how, reason, delayed_until)
         if not lock_holders.are_taken(rows, name, 1):
             lock_keys.give_back(rows, name, "")
-        _stop_waiting(rows, name, session)  # to have it alone
+        _stop_waiting(rows, name, session)  # cancel a pending upgrade
     else:
         rows.locks.put(LockRow(name, "", 0, lock.mode, delayed_until))
         by_key = (
@@ -281,10 +284,10 @@ def _stop_waiting(rows: Rows, name: str, session: str) -> bool:
 
 
 def _leave(rows: Rows, request: LockRequestRow) -> None:
-    for one in wanted_by(request):
-        rows.lock_waiters.delete(one.name, request.sequence)
-        _touch(rows, one.name, request.session)
-        rows.unsettled.add(one.name)
+    for wanted in wanted_by(request):
+        rows.lock_waiters.delete(wanted.name, request.sequence)
+        _touch(rows, wanted.name, request.session)
+        rows.unsettled.add(wanted.name)
     rows.lock_requests.delete(request.sequence)
 
 
@@ -292,7 +295,7 @@ def _leave(rows: Rows, request: LockRequestRow) -> None:
 
 
 def note_due(rows: Rows) -> None:
-    """End waiting times and lock delays that are over, a limited number at a time."""
+    """Expire a bounded number of wait deadlines and lock delays."""
     limit = rows.chunk
     for waiter in rows.lock_waiters.select(
         "WHERE deadline <= ? ORDER BY deadline, name, sequence LIMIT ?", (rows.now, limit)
@@ -312,7 +315,7 @@ def note_due(rows: Rows) -> None:
 
 
 def first_due(rows: Rows) -> int:
-    """Return when the passing of time next changes something, or NEVER."""
+    """Return the next deadline of any lock or key, or NEVER."""
     return min((time for time in (next_due(rows), rows.kv_delays.scalar("min(delayed_until)")) if time), default=NEVER)
 
 
@@ -327,8 +330,8 @@ def next_due(rows: Rows) -> int | None:
 
 
 def settle(rows: Rows) -> None:
-    """Grant what has become free in this command, and forget locks that nobody wants. A request
-    that gets several locks leaves several queues, where others may have their turn then."""
+    """Grant the locks that this command freed, and delete unused ones. Granting a multi-lock
+    request shortens several queues, which may unblock more waiters."""
     while rows.unsettled:
         names = sorted(rows.unsettled)
         rows.unsettled.clear()
@@ -338,8 +341,8 @@ def settle(rows: Rows) -> None:
 
 
 def _keep_out_claims(rows: Rows, name: str) -> None:
-    """Keep the key of a lock that is held or reserved, also if somebody has deleted it: etcd's
-    clients look at nothing else."""
+    """Recreate the key of a held or reserved lock if it was deleted, because etcd clients check
+    only keys."""
     if rows.feature_level < 6 or not rows.key_history.count:
         return
     lock = rows.locks.get(name)
@@ -360,11 +363,11 @@ def _settle_one(rows: Rows, name: str) -> None:
             request = lock_waits.request(rows, waiter)
             if waiter.sequence > claimed or not _has_turn(rows, request, name):
                 return
-            for one in wanted_by(request):
-                rows.lock_waiters.delete(one.name, waiter.sequence)
-                _grant(rows, one, waiter.session, request.user)
-                if one.name != name:
-                    rows.unsettled.add(one.name)
+            for wanted in wanted_by(request):
+                rows.lock_waiters.delete(wanted.name, waiter.sequence)
+                _grant(rows, wanted, waiter.session, request.user)
+                if wanted.name != name:
+                    rows.unsettled.add(wanted.name)
             rows.lock_requests.delete(waiter.sequence)
         if not queue:
             break
@@ -382,17 +385,17 @@ def _settle_one(rows: Rows, name: str) -> None:
 
 def _has_turn(rows: Rows, request: LockRequestRow, first_in: str) -> bool:
     """Return whether the request is first in all its queues, with all its locks free."""
-    for one in wanted_by(request):
-        if one.name != first_in:
-            _follow_key(rows, one.name)
-            first = lock_waits.first(rows, one.name)
+    for wanted in wanted_by(request):
+        if wanted.name != first_in:
+            _follow_key(rows, wanted.name)
+            first = lock_waits.first(rows, wanted.name)
             if (
                 first is None
                 or first.sequence != request.sequence
-                or request.sequence > lock_claims.since(rows, one.name)
+                or request.sequence > lock_claims.since(rows, wanted.name)
             ):
                 return False
-        if not lock_waits.is_free(rows, one, request.session):
+        if not lock_waits.is_free(rows, wanted, request.session):
             return False
     return True
 
@@ -420,7 +423,8 @@ def _show_shared(rows: Rows, name: str) -> None:
 
 
 def _follow_key(rows: Rows, name: str) -> None:
-    """Give the lock to who has its key or the oldest claim, and take it from who has lost them."""
+    """Sync the lock with its key: revoke it from a session that lost the key or claim, and grant it
+    to the session that has the key or the oldest claim."""
     if rows.feature_level < 2:
         return
     lock = rows.locks.get(name)
@@ -439,8 +443,8 @@ def _follow_key(rows: Rows, name: str) -> None:
 
 
 def _is_kept_free(rows: Rows, lock: LockRow) -> bool:
-    """Return whether the lock must stay free although somebody has its key. That happens if the key
-    that kept that session out was deleted."""
+    """Return whether the lock must stay ungranted even though a session has its key. That happens
+    if the key that excluded the session was deleted."""
     return rows.feature_level >= 5 and (lock.delayed_until > rows.now or lock_holders.are_taken(rows, lock.name, 1))
 
 

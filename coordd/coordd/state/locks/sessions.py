@@ -1,16 +1,16 @@
-"""Sessions. Keys and locks are held by a session, for as long as it lives.
+"""Sessions, which hold keys and locks until they are invalidated.
 
-A session on a node lives while the checks that it names exist there and are not critical. If it has
-a TTL, it must also be renewed: the leader's timers propose `ExpireSessions` after twice the TTL. A
-session on node "" has only a TTL, and ends after it. When a session ends, its keys are released or
-deleted, its locks are freed, and the lock delay begins.
+A session on a node is valid while its checks exist and are not critical. If it has a TTL it must
+also be renewed: the leader proposes `ExpireSessions` after twice the TTL. A session on node "" has
+only a TTL, and expires after one TTL. Invalidation releases or deletes its keys, frees its locks,
+and starts the lock delay.
 
-A restore ends all sessions before their time (`early`), and their holders only learn that when a
-renewal is refused. So nobody else gets what they held before the TTL of the last renewal is over.
+A restore invalidates all sessions `early`, and holders notice only when a renewal fails. So their
+keys and locks are not granted again until the TTL of the last renewal has passed.
 
-One cause can end thousands of sessions with a thousand keys each. From feature level 4 on, a
-command ends as many as it has time for, and the next commands end the others (`ending_sessions`).
-Until then these keep their keys and locks.
+One event can invalidate thousands of sessions with a thousand keys each. From feature level 4 on,
+each command does a bounded amount of that work and defers the rest (`ending_sessions`). Deferred
+sessions keep their keys and locks until then.
 """
 
 from collections.abc import Iterable, Set
@@ -137,7 +137,7 @@ def end_archived(rows: Rows) -> None:
     """Release the keys and delete the prepared queries of sessions that a restore has left out,
     and fail their session checks."""
     owned = [table.column("session", "WHERE session <> ''") for table in (rows.kv, rows.prepared_queries)]
-    for session in sorted({str(one) for found in owned for one in found}):
+    for session in sorted({str(owner) for column in owned for owner in column}):
         archived = rows.staged["sessions"].get(session)
         kv.release_session(rows, session, archived.behavior if archived else "release", until=0)
         prepared_queries.delete_of_session(rows, session)
@@ -145,8 +145,8 @@ def end_archived(rows: Rows) -> None:
 
 
 def holders(rows: Rows) -> list[tuple[str, Index]]:
-    """Return the sessions that a restore ends, each with its create index. Waiting ones come first:
-    so no session that ends frees a lock for one that ends later."""
+    """Return the sessions that a restore invalidates, with their create indexes. Waiters come
+    first, so that no lock is granted to a session that is about to be invalidated."""
     waiting, holding = _waiting(rows), _holding(rows)
     order = sorted(waiting) + sorted(holding - waiting)
     if rows.feature_level >= 4:
@@ -155,7 +155,7 @@ def holders(rows: Rows) -> list[tuple[str, Index]]:
 
 
 def _holding(rows: Rows) -> set[str]:
-    return {str(one) for one in rows.kv.column("session", "WHERE session <> ''")} | lock_holders.sessions(rows)
+    return {str(session) for session in rows.kv.column("session", "WHERE session <> ''")} | lock_holders.sessions(rows)
 
 
 def _waiting(rows: Rows) -> set[str]:
@@ -181,20 +181,20 @@ def _bound_to(rows: Rows, node: str, checks: Set[str]) -> list[SessionRow]:
 
 
 def alive(rows: Rows, among: Iterable[str] | None) -> list[SessionAlive]:
-    """Return the sessions with a TTL by id: all of them, or those in `among`. Those that are about
-    to end are left out, since nobody may renew them."""
+    """Return the sessions with a TTL, sorted by id: all, or those in `among`. Sessions pending
+    invalidation are omitted, since they can't be renewed."""
     if among is None:
-        found = rows.sessions.select("WHERE ttl_ms > 0 ORDER BY id")
+        sessions = rows.sessions.select("WHERE ttl_ms > 0 ORDER BY id")
     else:
-        found = [row for id in sorted(among) if (row := rows.sessions.get(id)) is not None and row.ttl_ms > 0]
-    found = [row for row in found if rows.ending_sessions.get(row.id) is None]
-    return [SessionAlive(row.id, row.create_index, row.ttl_ms, _grace_ms(row)) for row in found]
+        sessions = [row for id in sorted(among) if (row := rows.sessions.get(id)) is not None and row.ttl_ms > 0]
+    sessions = [row for row in sessions if rows.ending_sessions.get(row.id) is None]
+    return [SessionAlive(row.id, row.create_index, row.ttl_ms, _grace_ms(row)) for row in sessions]
 
 
 def _grace_ms(session: SessionRow) -> int:
-    """Return how much later than its TTL a session ends. Consul ends a session after twice its TTL,
-    and its clients rely on that: a primary of Patroni may accept writes until shortly before. Such
-    sessions are on a node. A session without a node holds a lock of `coordd.client`, whose holder
+    """Return the grace period after a session's TTL. Consul expires a session after twice its TTL,
+    and its clients rely on that: a Patroni primary may accept writes until shortly before. Those
+    sessions are on a node. A session without a node belongs to a `coordd.client` lock, whose holder
     stops within the TTL."""
     return session.ttl_ms if session.node else 0
 
@@ -209,7 +209,7 @@ def _on_node(rows: Rows, node: str) -> list[SessionRow]:
 
 
 def end_waiting(rows: Rows) -> None:
-    """End sessions that earlier commands have left, as many as there is time for."""
+    """Invalidate deferred sessions, up to this command's work budget."""
     while rows.ending_sessions.count:  # a session's checks may add more
         for waiting in rows.ending_sessions.select("ORDER BY id LIMIT ?", (rows.chunk,)):
             if rows.released >= rows.chunk:

@@ -1,4 +1,4 @@
-"""Locks as clients see them: who holds them, who waits, and who held them last."""
+"""Client views of locks: holders, waiters and past holders."""
 
 from collections.abc import Iterable
 
@@ -28,7 +28,7 @@ from coordd.state.schema import LockGrantRow, LockRow, WaiterRow
 _ENDS: dict[str, LockEnd] = {"released": "released", "session ended": "session ended", "forced": "forced"}
 
 BEHIND_LOCKS = "\0"
-"""Begins the mark of a page that ends among the keys. No lock has it in its name."""
+"""Prefix of a page cursor that points into the locked keys. No lock name contains it."""
 
 
 def named(rows: Rows, query: ListLocks) -> list[LockRow]:
@@ -46,7 +46,7 @@ def lock(rows: Rows, row: LockRow, past: bool, clock: WallClock) -> LockInfo:
         row.name,
         row.holder or (holders[0].session if holders else ""),
         row.token or (holders[0].token if holders else 0),
-        tuple(_waiter(rows, one, clock) for one in waiters),
+        tuple(_waiter(rows, entry, clock) for entry in waiters),
         row.delayed_until,
         lock_waits.places(rows, row.name) or 0,
         tuple(_holder(one, clock) for one in holders),
@@ -57,11 +57,11 @@ def lock(rows: Rows, row: LockRow, past: bool, clock: WallClock) -> LockInfo:
 def with_sessions(rows: Rows, shown: Iterable[LockInfo], authorizer: Authorizer) -> tuple[LockInfo, ...]:
     """Add the name and node of each holder's session, if the token may read sessions there."""
 
-    def described(one: LockInfo) -> LockInfo:
-        session = rows.sessions.get(one.holder) if one.holder else None
+    def described(info: LockInfo) -> LockInfo:
+        session = rows.sessions.get(info.holder) if info.holder else None
         if session is None or not authorizer.allows("session", session.node, "read"):
-            return one
-        return msgspec.structs.replace(one, session_name=session.name, session_node=session.node)
+            return info
+        return msgspec.structs.replace(info, session_name=session.name, session_node=session.node)
 
     return tuple(map(described, shown))
 
@@ -73,10 +73,10 @@ def of_session(rows: Rows, query: ListSessionLocks, authorizer: Authorizer, acce
     session = query.session
     held = sorted(lock_holders.of_session(rows, session))
     waiting = []
-    for one in rows.lock_waiters.select("WHERE session = ? ORDER BY name", (session,)):
-        wanted = lock_waits.wanted_at(rows, one)
-        place = lock_waits.position(rows, (wanted,), one.sequence)
-        waiting.append(SessionLock(one.name, 0, wanted.shared, wanted.places, place))
+    for entry in rows.lock_waiters.select("WHERE session = ? ORDER BY name", (session,)):
+        wanted = lock_waits.wanted_at(rows, entry)
+        place = lock_waits.position(rows, (wanted,), entry.sequence)
+        waiting.append(SessionLock(entry.name, 0, wanted.shared, wanted.places, place))
     return SessionLocks(
         tuple(SessionLock(one.name, one.token, bool(one.shared), one.places) for one in held if may_see(one.name)),
         tuple(one for one in waiting if may_see(one.name)),
@@ -85,15 +85,15 @@ def of_session(rows: Rows, query: ListSessionLocks, authorizer: Authorizer, acce
 
 
 def lost(rows: Rows, session: str) -> tuple[LostLock, ...]:
-    """Return the locks that an operator has taken from this session, and that it still claims."""
-    found = rows.lost_locks.select("WHERE session = ? ORDER BY name", (session,)) if rows.lost_locks.count else []
-    return tuple(LostLock(session, one.name, one.token, one.reason) for one in found)
+    """Return the session's force-released locks whose loss it has not yet acknowledged."""
+    lost_locks = rows.lost_locks.select("WHERE session = ? ORDER BY name", (session,)) if rows.lost_locks.count else []
+    return tuple(LostLock(session, row.name, row.token, row.reason) for row in lost_locks)
 
 
 def _waiter(rows: Rows, row: WaiterRow, clock: WallClock) -> LockWaiter:
-    asked = lock_waits.request(rows, row)
+    request = lock_waits.request(rows, row)
     shared = lock_waits.wanted_at(rows, row).shared
-    return LockWaiter(row.session, row.deadline, shared, lock_holders.user_of(asked.user), clock(asked.since))
+    return LockWaiter(row.session, row.deadline, shared, lock_holders.user_of(request.user), clock(request.since))
 
 
 def _holder(row: LockGrantRow, clock: WallClock) -> LockHolder:
@@ -107,26 +107,27 @@ def _past(row: LockGrantRow, clock: WallClock) -> PastHolder:
 def locked_keys(
     rows: Rows, query: ListLocks, after: str, maximum: int | None, authorizer: Authorizer
 ) -> tuple[list[LockInfo], str]:
-    """Return the keys that a session holds through Consul's API and that the token may read, and
-    the mark of the next page.
+    """Return the readable keys that are locked through Consul's API, and the cursor of the next
+    page.
 
-    `app/leader` is no lock of `locks.py`: whoever wants it asks again and again. `app/.lock` is the
-    lock `app`, and not listed a second time. Nor are keys of etcd's leases.
+    A key such as `app/leader` is not a queued lock (`locks.py`): contenders poll for it.
+    `app/.lock` is the lock `app`, and is not listed twice. Keys attached to etcd leases are omitted
+    too.
     """
     if query.name:
         row = rows.kv.get(query.name)
         seen = row is not None and is_locked(row.key, row.session) and authorizer.allows("key", row.key, "read")
         return [_locked_key(row.key, row.session)] if row is not None and seen else [], ""
-    found: list[LockInfo] = []
+    locked: list[LockInfo] = []
     for where, bounds in pages.readable(query.prefix, after, authorizer):
-        limit = -1 if maximum is None else maximum - len(found)
+        limit = -1 if maximum is None else maximum - len(locked)
         tail = f"{where} AND {LOCKED_KEY} ORDER BY key LIMIT ?"
         for held in rows.kv.column("key || char(0) || session", tail, (*bounds, limit)):
             key, _, session = str(held).partition("\0")
-            found.append(_locked_key(key, session))
-        if len(found) == maximum:
-            return found, BEHIND_LOCKS + found[-1].name
-    return found, ""
+            locked.append(_locked_key(key, session))
+        if len(locked) == maximum:
+            return locked, BEHIND_LOCKS + locked[-1].name
+    return locked, ""
 
 
 def _locked_key(key: str, session: str) -> LockInfo:

@@ -1,5 +1,5 @@
-"""The queues of locks; `locks.py` has their order. A request from before feature level 5 has no row
-of its own: it is for one lock, to be held alone."""
+"""The FIFO wait queues of locks; `locks.py` explains the order. A request from before feature level
+5 has no row of its own, and is for one exclusive lock."""
 
 import msgspec
 
@@ -28,27 +28,30 @@ def wanted_by(one: LockRequestRow) -> tuple[WantedLock, ...]:
 
 
 def wanted_at(rows: Rows, waiter: WaiterRow) -> WantedLock:
-    return next(one for one in wanted_by(request(rows, waiter)) if one.name == waiter.name)
+    return next(wanted for wanted in wanted_by(request(rows, waiter)) if wanted.name == waiter.name)
 
 
 def requests_of(rows: Rows, session: str) -> list[LockRequestRow]:
     waiting = rows.lock_waiters.select("WHERE session = ? ORDER BY name", (session,))
-    return list({one.sequence: request(rows, one) for one in waiting}.values())
+    return list({waiter.sequence: request(rows, waiter) for waiter in waiting}.values())
 
 
 def waiting(rows: Rows, name: str, session: str) -> WaiterRow | None:
-    # By session: the lock may have a thousand waiters. SQLite would look for the name first, but for the plus.
-    found = rows.lock_waiters.select("WHERE session = ? AND +name = ?", (session, name))
-    return found[0] if found else None
+    # Search by session, since the lock may have a thousand waiters. The plus keeps SQLite from
+    # searching by name.
+    waiters = rows.lock_waiters.select("WHERE session = ? AND +name = ?", (session, name))
+    return waiters[0] if waiters else None
 
 
 def request_of(rows: Rows, session: str, wanted: tuple[WantedLock, ...]) -> LockRequestRow | None:
-    """Return the request by which the session waits for these locks. Raises: Refused if it waits
-    for some of them by another one."""
-    found = [row for one in wanted if (row := waiting(rows, one.name, session)) is not None]
-    if not found:
+    """Return the session's pending request for these locks, or None.
+
+    Raises: Refused if the session waits for some of them in a different request.
+    """
+    waiters = [row for lock in wanted if (row := waiting(rows, lock.name, session)) is not None]
+    if not waiters:
         return None
-    known = request(rows, found[0])
+    known = request(rows, waiters[0])
     if {one.name for one in wanted_by(known)} != {one.name for one in wanted}:
         raise Refused("conflict", "this session waits for some of these locks by another request: release them first")
     return known
@@ -57,7 +60,7 @@ def request_of(rows: Rows, session: str, wanted: tuple[WantedLock, ...]) -> Lock
 def position(rows: Rows, wanted: tuple[WantedLock, ...], sequence: Index) -> int:
     """Return the request's place in the longest of its queues, from 1."""
     ahead = "WHERE name = ? AND sequence < ?"
-    return 1 + max(rows.lock_waiters.scalar("count(*)", ahead, (one.name, sequence)) for one in wanted)
+    return 1 + max(rows.lock_waiters.scalar("count(*)", ahead, (lock.name, sequence)) for lock in wanted)
 
 
 # --- one queue ---------------------------------------------------------------------------------------------------------
@@ -79,22 +82,23 @@ def count(rows: Rows, name: str) -> int:
 
 def check_room(rows: Rows, wanted: tuple[WantedLock, ...]) -> None:
     limit = rows.limits.waiters_for_one_lock
-    for one in wanted:
-        if count(rows, one.name) >= limit:
+    for lock in wanted:
+        if count(rows, lock.name) >= limit:
             raise Refused("busy", f"{limit} sessions wait for this lock already; try again later")
 
 
 def places(rows: Rows, name: str) -> int | None:
-    """How many the lock has, by those who hold it or wait for it: 0 if it is no counting lock; None if there is nobody."""
+    """Return the semaphore limit that the holders or waiters use: 0 for other locks, None if there
+    are none."""
     lock = rows.locks.get(name)
     if lock is None:
         return None
     if lock.holder:
         return 0
-    said = lock_holders.places(rows, name)
-    if said is None and (waiter := first(rows, name)) is not None:
+    limit = lock_holders.places(rows, name)
+    if limit is None and (waiter := first(rows, name)) is not None:
         return wanted_at(rows, waiter).places
-    return said
+    return limit
 
 
 def is_free(rows: Rows, wanted: WantedLock, session: str = "") -> bool:
@@ -106,15 +110,17 @@ def is_free(rows: Rows, wanted: WantedLock, session: str = "") -> bool:
 
 
 def is_open(rows: Rows, wanted: WantedLock, session: str = "") -> bool:
-    """Return whether the lock can be had at once: no holder excludes the session, and nobody waits."""
+    """Return whether the lock can be granted immediately: no holder excludes the session, and the
+    queue is empty."""
     if rows.locks.get(wanted.name) is None:
         return True
     return is_free(rows, wanted, session) and not (count(rows, wanted.name) or lock_claims.waiting(rows, wanted.name))
 
 
 def obstacle(rows: Rows, wanted: tuple[WantedLock, ...], session: str) -> tuple[str, str]:
-    """Return the first of these locks that can't be had at once, and another session that holds it."""
-    name = next(one.name for one in wanted if not is_open(rows, one, session))
+    """Return the first of these locks that can't be granted immediately, and another session that
+    holds it."""
+    name = next(entry.name for entry in wanted if not is_open(rows, entry, session))
     others = (one.session for one in lock_holders.present(rows, name) if one.session != session)
     return name, next(others, "")
 

@@ -1,5 +1,5 @@
-"""Finds the stored ids of services and checks, whose case does not matter to Consul's clients. The
-leader replaces them before it proposes a command, so applying it needs no search."""
+"""Resolves service and check ids case-insensitively, as Consul clients expect. The leader
+substitutes the stored ids before proposing a command, so applying it needs no search."""
 
 from typing import TypeVar
 
@@ -52,7 +52,7 @@ def _part(rows: Rows, part: Part | None) -> Part | None:
 def _registration(rows: Rows, command: c.Register) -> c.Register:
     """Return the registration with stored ids. A check may belong to a service of the same command."""
     node = command.node
-    services = {one.id: _known(rows.services, node, one.id) for one in command.services}
+    services = {part.id: _known(rows.services, node, part.id) for part in command.services}
     checks = {one.id: _known(rows.checks, node, one.id) for one in command.checks}
     beside = {fold(known): known for known in services.values()}
     owners = {
@@ -75,7 +75,7 @@ def _registration(rows: Rows, command: c.Register) -> c.Register:
 
 
 def _renamed(things: tuple[Named, ...], ids: dict[str, str]) -> tuple[Named, ...]:
-    return tuple(replace(one, id=ids.get(one.id, one.id)) for one in things)
+    return tuple(replace(part, id=ids.get(part.id, part.id)) for part in things)
 
 
 def _known(table: Table[ServiceRow] | Table[CheckRow], node: str, given: str) -> str:

@@ -1,9 +1,9 @@
 """The catalog: nodes and their service instances. `health.py` has their checks.
 
-Registering again what is there already changes nothing, and wakes nobody. Names of nodes don't
-depend on case: if `web-1` is registered, `Web-1` is refused. A node id belongs to one name.
-Removing a node removes everything on it. Nodes that no agent owns follow the rules of Consul's
-catalog instead (`Register.external`).
+Registration is idempotent: an unchanged entry wakes no watchers. Node names are case-insensitive:
+if `web-1` is registered, `Web-1` is refused. A node id belongs to one name. Removing a node removes
+everything on it. Nodes without an agent follow the rules of Consul's catalog instead
+(`Register.external`).
 """
 
 from itertools import chain
@@ -55,7 +55,7 @@ def register(rows: Rows, command: Register) -> Done:
         rows.node_runs.put(owner)
     fields = extension_fields.by_thing(command.later_fields)
     changed = _put_node(rows, command, fields)
-    details = {one.id: one for one in command.service_details}
+    details = {entry.id: entry for entry in command.service_details}
     for service in command.services:
         beside = _put_details(rows, command.node, details.get(service.id, ServiceDetails(service.id)))
         beside |= extension_fields.put(rows, command.node, "service", service.id, fields)
@@ -107,8 +107,8 @@ def renamed_by(rows: Rows, command: Register) -> list[str]:
         return []
     if command.skip_node_update and rows.nodes.get(command.node) is not None:
         return []
-    found = rows.nodes.select("WHERE node_id = ? AND node <> ? ORDER BY node", (command.node_id, command.node))
-    return [row.node for row in found]
+    nodes = rows.nodes.select("WHERE node_id = ? AND node <> ? ORDER BY node", (command.node_id, command.node))
+    return [row.node for row in nodes]
 
 
 def as_registered(rows: Rows, command: T) -> T:
@@ -179,7 +179,7 @@ def _check_identity(rows: Rows, command: Register) -> None:
 
 
 def _put_node(rows: Rows, command: Register, fields: extension_fields.Values) -> bool:
-    """Create or replace the node's own record, and tell whether that is a change."""
+    """Create or replace the node's own record. Return whether it changed."""
     old = rows.nodes.get(command.node)
     if old is not None and command.skip_node_update:
         return False
@@ -207,8 +207,8 @@ def _put_node(rows: Rows, command: Register, fields: extension_fields.Values) ->
 
 
 def _put_service(rows: Rows, node: str, service: ServiceDefinition, beside: bool) -> bool:
-    """Create or replace a service. Returns whether it changed. `beside` says that its rows in other
-    tables have changed."""
+    """Create or replace a service, and return whether it changed. `details_changed` refers to its
+    rows in other tables."""
     old = rows.services.get(node, service.id)
     row = ServiceRow._make((node, *columns(service), old.create_index if old is not None else rows.index, rows.index))
     if old is not None and old._replace(modify_index=rows.index) == row and not beside:
@@ -258,7 +258,7 @@ def _put_details(rows: Rows, node: str, details: ServiceDetails) -> bool:
     if old is not None and old.mesh_for:
         rows.touch("mesh", fold(old.mesh_for))
     if (row.kind, row.mesh_for) != ((old.kind, old.mesh_for) if old is not None else ("", "")):
-        rows.touch("services")  # those who count services tell proxies from others
+        rows.touch("services")  # service counts distinguish proxies from other services
     return True
 
 
@@ -286,8 +286,8 @@ def _delete_service(rows: Rows, service: ServiceRow) -> None:
 
 
 def outgrows_removal(rows: Rows, command: Register | CreateSession) -> bool:
-    """Return whether the node would have more parts than one command can remove. A leader does not
-    propose such a command, unless it comes from the node's own agent."""
+    """Return whether the node would have more services, checks and sessions than one command can
+    remove. The leader proposes such a command only for the node's own agent."""
     if not command.node or (isinstance(command, Register) and command.run is not None):
         return False
     limit, tables = rows.limits.rows_for_one_command, (rows.services, rows.checks, rows.sessions)
@@ -295,7 +295,7 @@ def outgrows_removal(rows: Rows, command: Register | CreateSession) -> bool:
         return False
     new = 1
     if isinstance(command, Register):
-        new = sum(rows.services.get(command.node, one.id) is None for one in command.services)
+        new = sum(rows.services.get(command.node, part.id) is None for part in command.services)
         new += sum(rows.checks.get(command.node, one.id) is None for one in command.checks)
     return new > 0 and _parts_on(rows, command.node) + new > limit
 

@@ -8,7 +8,7 @@ from coordd.state.schema import CheckRow, CheckTimeRow, ServiceRow
 from coordd.state.topics import fold
 
 SERF_HEALTH = "serfHealth"
-"""The check of a node that says whether its agent lives. The leader sets it."""
+"""The node check that reports whether its agent is alive. The leader sets it."""
 
 
 def store(rows: Rows, old: CheckRow | None, new: CheckRow) -> None:

@@ -1,5 +1,5 @@
-"""The later fields of nodes, services and checks. One table has all of them, so a new field needs
-neither a column nor a feature level. Registering a thing anew replaces all that it had."""
+"""Extension fields of nodes, services and checks. They share one table, so a new field needs
+neither a column nor a feature level. Registering an object again replaces all of its fields."""
 
 from collections.abc import Iterable, Mapping
 from typing import TypeAlias
@@ -17,7 +17,7 @@ _decode = msgspec.json.Decoder(dict[str, FieldValue]).decode
 
 
 def by_thing(given: Iterable[LaterFields]) -> Values:
-    return {(one.thing, one.id): one.values for one in given}
+    return {(entry.thing, entry.id): entry.values for entry in given}
 
 
 def put(rows: Rows, node: str, thing: str, id: str, given: Values) -> bool:

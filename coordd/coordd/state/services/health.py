@@ -26,7 +26,7 @@ from coordd.state.topics import fold
 _SERF_NAME = "Serf Health Status"
 _AFTER = "DeregisterCriticalServiceAfter"
 MAX_CRITICAL = 1000
-"""How many services are returned at once. The others follow when these are gone."""
+"""Maximum services returned at once. The rest follow once these are deregistered."""
 _AGENT = f"SELECT 1 FROM checks AS agent WHERE agent.node = check_details.node AND agent.id = '{SERF_HEALTH}'"  # noqa: S608
 _CRITICAL_WITHOUT_AGENT = f"""
     WHERE node IN (SELECT node FROM checks WHERE status = 'critical') AND definition LIKE '%"{_AFTER}"%' AND EXISTS (
@@ -157,13 +157,13 @@ def critical_services(rows: Rows) -> list[CriticalService]:
     if not rows.check_details.count:
         return []
     rows.checks.flush()
-    found = []
+    critical = []
     for row in rows.check_details.select(_CRITICAL_WITHOUT_AGENT):
         after_s = _limit(row.definition)
         if after_s > 0:
             service_id = rows.checks.need(row.node, row.id).service_id
-            found.append(CriticalService(row.node, service_id, row.id, after_s))
-    return found
+            critical.append(CriticalService(row.node, service_id, row.id, after_s))
+    return critical
 
 
 def _limit(definition: str) -> float:
@@ -173,7 +173,7 @@ def _limit(definition: str) -> float:
         return 0.0
 
 
-# --- all that is not well ------------------------------------------------------------------------------------------------
+# --- unhealthy nodes and services ------------------------------------------------------------------------------------------------
 
 _BETWEEN = "char(0)"
 _BAD_CHECKS = """
@@ -197,8 +197,8 @@ class _Check(NamedTuple):
 
 
 def troubles(rows: Rows, authorizer: Authorizer) -> Troubles:
-    """Return the nodes and services that are not well, in one pass over checks and instances. What the
-    token may not read is not counted. The status is that of `ServiceHealth` and `status_of`."""
+    """Return the unhealthy nodes and services that the token may read, in one pass over checks and
+    instances. Statuses agree with `ServiceHealth` and `status_of`."""
     own: dict[tuple[str, str], list[_Check]] = {}
     readable = visible.Sql("1") if visible.sees_all(authorizer, "node", "service") else visible.checks(authorizer)
     for node, service_id, *check in rows.look(_BAD_CHECKS.format(readable=readable.text), readable.values):
@@ -217,7 +217,7 @@ def troubles(rows: Rows, authorizer: Authorizer) -> Troubles:
 def _bad_services(
     rows: Rows, own: dict[tuple[str, str], list[_Check]], authorizer: Authorizer, clock: WallClock
 ) -> Iterable[Trouble]:
-    """Yield the services that are not well, by name. Case makes no difference in a name."""
+    """Yield the unhealthy services, sorted by name. Names are case-insensitive."""
     names: dict[str, set[str]] = {}
     instances: dict[str, list[list[_Check]]] = {}
     concerned = visible.Sql(_CONCERNED)
@@ -227,7 +227,7 @@ def _bad_services(
     for value in rows.services.column(_INSTANCES, *concerned):
         node, service_id, name = str(value).split("\0", 2)
         if authorizer.sees(node, name):
-            of_node = [one for one in own.get((node, ""), ()) if one.status == "critical"]
+            of_node = [check for check in own.get((node, ""), ()) if check.status == "critical"]
             names.setdefault(fold(name), set()).add(name)
             instances.setdefault(fold(name), []).append(of_node + own.get((node, service_id), []))
     for name, folded in sorted((name, folded) for folded, spellings in names.items() for name in spellings):
@@ -246,11 +246,11 @@ def _status_of_one(check: _Check) -> str:
 
 
 def _since(checks: Sequence[_Check]) -> int:
-    """Return since when the first of the checks has the worst status of all."""
+    """Return the earliest time at which one of the checks entered the current worst status."""
     worst = _status(checks)
-    return min((one.since for one in checks if _status_of_one(one) == worst), default=0)
+    return min((check.since for check in checks if _status_of_one(check) == worst), default=0)
 
 
 def _reason(checks: Iterable[_Check]) -> str:
     """Return the reason that was given for maintenance, or ""."""
-    return next((one.notes for one in checks if in_maintenance(one.id) is not None), "")
+    return next((check.notes for check in checks if in_maintenance(check.id) is not None), "")

@@ -1,10 +1,11 @@
-"""Decides which run of an agent's process owns a node.
+"""Decides which run of an agent process owns a node.
 
-An agent's data folder lists the runs before. So a restarted agent gets its node back at once, even
-if the host was renamed. With another data folder it gets the node of a dead owner.
+An agent's data directory lists its previous runs, so a restarted agent reclaims its node
+immediately, even if the host was renamed. An agent with a different data directory can take over
+only from a dead owner.
 
-A copy of a data folder looks like a restart at first, so the copy takes the node. When the original
-insists, it gets the node back, and the copy is refused for good.
+A cloned data directory looks like a restart at first, so the clone takes the node. When the
+original insists, it gets the node back and the clone is rejected permanently.
 """
 
 from coordd.messages.command import AgentRun, Register
@@ -18,8 +19,10 @@ _LEVEL = 2
 
 
 def next_owner(rows: Rows, command: Register, run: AgentRun) -> NodeRunRow:
-    """Return who owns the node after this command, without changing anything. Raises: Refused if
-    the node belongs to another run that lives."""
+    """Return the node's owner after this command, without changing anything.
+
+    Raises: Refused if another live run owns the node.
+    """
     check_name("id of the agent's run", run.id)
     if len(run.before) > _MAX_RUNS:
         raise Refused("invalid", f"an agent tells of {_MAX_RUNS} earlier runs at most")
@@ -66,8 +69,8 @@ def require_owner(rows: Rows, node: str, run: str) -> None:
 def _other_names(rows: Rows, command: Register) -> list[str]:
     if not command.node_id:
         return []
-    found = rows.nodes.select("WHERE node_id = ? AND node <> ? ORDER BY node", (command.node_id, command.node))
-    return [row.node for row in found]
+    nodes = rows.nodes.select("WHERE node_id = ? AND node <> ? ORDER BY node", (command.node_id, command.node))
+    return [row.node for row in nodes]
 
 
 def _may_take(rows: Rows, name: str, node_id: str, run: AgentRun) -> bool:

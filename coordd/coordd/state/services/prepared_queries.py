@@ -1,12 +1,11 @@
-"""Stores prepared queries, and finds the one for a name.
+"""Stores prepared queries, and resolves names to them.
 
-Names don't depend on case. A query is found by its name, or else by its id. If there is none, the
-template with the longest name that the requested name begins with is filled in: for `geo-db-main`
-that is `geo-db`, not `geo`. Whether that is possible is not checked when it is stored: a library's
-opinion of a regular expression may change with its version.
+Names are case-insensitive. Lookup is by name, then by id, then by the template with the longest
+matching prefix: `geo-db-main` uses `geo-db`, not `geo`. Templates are not validated when stored,
+because library versions may disagree about a regular expression.
 
-From feature level 4 on, only management tokens can take all places. Other tokens also can't choose
-an id that somebody could ask for as a name.
+From feature level 4 on, part of the quota is reserved for management tokens, and other tokens can't
+choose an id that could shadow a name.
 """
 
 from uuid import UUID
@@ -46,8 +45,8 @@ _ANSWERING = (
 )
 
 _SERVERS = "consul"
-"""The instances of this service are the servers, unless somebody registers others. Only agents know
-them, so they apply the query's filters."""
+"""This service's instances are the servers, unless others are registered. Only agents know them, so
+agents apply the query's filters."""
 
 _CHOICE = ("tags", "only_passing", "node_meta", "service_meta")
 """Fields by which a query filters the instances of its service, apart from their checks."""
@@ -86,7 +85,7 @@ def put(rows: Rows, command: PutPreparedQuery) -> Done:
 
 
 def _require_place(rows: Rows, command: PutPreparedQuery) -> None:
-    """Raises: Refused if a token without management rights can't create another query."""
+    """Raises: Refused if a non-management token may not create another query."""
     check_text("owner", command.owner, 128)
     if not _is_uuid(command.id):
         raise Refused("invalid", f"a prepared query's id is a UUID in lower case, not {command.id[:64]!a}")
@@ -110,10 +109,10 @@ def _is_uuid(text: str) -> bool:
 def _with_token(rows: Rows, command: PutPreparedQuery, old: PreparedQueryRow | None) -> PreparedQuery:
     query = command.query
     if command.secret_hash:
-        found = rows.tokens.select("WHERE secret_sha256 <> '' AND secret_sha256 = ?", (command.secret_hash.hex(),))
-        if not found:
+        tokens = rows.tokens.select("WHERE secret_sha256 <> '' AND secret_sha256 = ?", (command.secret_hash.hex(),))
+        if not tokens:
             raise Refused("invalid", "the query's token does not exist")
-        query = msgspec.structs.replace(query, token=found[0].accessor)
+        query = msgspec.structs.replace(query, token=tokens[0].accessor)
     elif query.token and not _keeps_token(rows, command, old):
         raise Refused("denied", "a query has a token of its own by that token's secret alone")
     if query.token and query.template:
@@ -122,8 +121,8 @@ def _with_token(rows: Rows, command: PutPreparedQuery, old: PreparedQueryRow | N
 
 
 def _keeps_token(rows: Rows, command: PutPreparedQuery, old: PreparedQueryRow | None) -> bool:
-    """Return whether a changed query may keep the token whose rights it lends. Without management
-    rights it must still choose the same instances: those rights could be used for others."""
+    """Return whether an updated query may keep its token. Unless the caller has a management token,
+    the query must still select the same instances, or the token could be used to read others."""
     before = _definition(old.definition) if old is not None else None
     if before is None or before.token != command.query.token:
         return False
@@ -210,24 +209,25 @@ def listed(rows: Rows, query: ListPreparedQueries, authorizer: Authorizer, acces
 def find(rows: Rows, name: str, authorizer: Authorizer) -> tuple[PreparedQueryInfo, ...]:
     """Return the query for a name, or (). A caller who may not read it gets an outline. Raises:
     InvalidError if a template can't be filled in."""
-    found = rows.prepared_queries.select(_NAMED, (name,))
-    if not found and (known := rows.prepared_queries.get(fold(name))) is not None:
+    matches = rows.prepared_queries.select(_NAMED, (name,))
+    if not matches and (known := rows.prepared_queries.get(fold(name))) is not None:
         if known.template:
             raise InvalidError("prepared query templates can only be resolved up by name, not by ID")
-        found = [known]
-    found = found or rows.prepared_queries.select(_ANSWERING, (name,))
-    if not found:
+        matches = [known]
+    matches = matches or rows.prepared_queries.select(_ANSWERING, (name,))
+    if not matches:
         return ()
-    info = shown(found[0])
+    info = shown(matches[0])
     if info.query.template:
         info = msgspec.structs.replace(info, query=fill(info.query, name))
-    if may(authorizer, found[0], "read", by_id=name) or rows.feature_level < 4:
+    if may(authorizer, matches[0], "read", by_id=name) or rows.feature_level < 4:
         return (info,)
     return (PreparedQueryInfo(name, _outline(info.query, authorizer), 0, 0),)
 
 
 def _outline(query: PreparedQuery, authorizer: Authorizer) -> PreparedQuery:
-    """Return the query with what its result reveals anyway, or agents need to sort and choose."""
+    """Return a redacted query: only fields that its result reveals anyway, or that agents need to
+    sort and filter."""
     near = query.near if query.near.startswith("_") or authorizer.allows("node", query.near, "read") else ""
     outline = PreparedQuery(
         query.service,
@@ -250,10 +250,10 @@ def choosing(rows: Rows, asked: ServiceHealth) -> PreparedQuery | None:
     if not asked.prepared or asked.address:
         return None
     try:
-        found = find(rows, asked.prepared, ALLOW_ALL)
+        matches = find(rows, asked.prepared, ALLOW_ALL)
     except InvalidError:
         return None
-    return found[0].query if found and fold(found[0].query.service) == fold(asked.service) else None
+    return matches[0].query if matches and fold(matches[0].query.service) == fold(asked.service) else None
 
 
 def shown(row: PreparedQueryRow) -> PreparedQueryInfo:
@@ -266,8 +266,8 @@ def is_ruled(row: PreparedQueryRow) -> bool:
 
 
 def may(authorizer: Authorizer, row: PreparedQueryRow, access: Access, *, by_id: str = "") -> bool:
-    """Return whether the authorizer allows access to the query. Policies don't apply to one without
-    a name: lists show it to management tokens only, but who knows its id may read it."""
+    """Return whether the authorizer allows access to the query. Policies don't apply to an unnamed
+    query: only management tokens can list it, but anyone who knows its id may read it."""
     if is_ruled(row):
         return authorizer.allows("query", row.name, access)
     return authorizer.unrestricted or fold(by_id) == row.id
