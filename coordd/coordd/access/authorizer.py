@@ -159,7 +159,7 @@ class Authorizer:
         if resource == _TOKEN:
             raise DeniedError(f"{token} did not make this session: it belongs to another token")
         if resource not in _MANAGED:
-            raise DeniedError("permission denied: only a leader may do this, by itself")
+            raise DeniedError("permission denied: only a leader may propose this command")
         beneath = " and all beneath" if prefix else ""
         on = f' on "{name}"{beneath}' if resource not in WHOLES and (name or prefix) else ""
         raise DeniedError(f"{token} lacks permission '{resource}:{access}'{on}{ABOUT_NOBODY if nobody else ''}")

@@ -36,7 +36,7 @@ def split_resource(text: str) -> tuple[str, str]:
     if resource in WHOLES and not named:
         return resource, ""
     if resource in WHOLES:
-        raise InvalidError(f"{resource} is ruled as a whole: leave out {named + name!a}")
+        raise InvalidError(f"{resource} takes no name: leave out {named + name!a}")
     if resource in RESOURCES and not named:
         raise InvalidError(f"which {resource}? Name one, such as {resource}:web")
     if resource not in RESOURCES:

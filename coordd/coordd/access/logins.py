@@ -122,7 +122,7 @@ def identity_of(method: AuthMethodInfo, bearer: str) -> Identity:
     try:
         import jwt
     except ImportError as error:
-        raise InvalidError("the servers can't judge JSON Web Tokens: pip install 'coordd[jwt]' there") from error
+        raise InvalidError("PyJWT is missing on the servers: pip install 'coordd[jwt]' there") from error
     config = check_config(method.config)
     if len(bearer) > _LONGEST_TOKEN:
         raise DeniedError("permission denied: the token is too long")

@@ -289,7 +289,7 @@ def _check_conditions(query: q.ListChecks, restricted: bool) -> tuple[list[str],
             conditions.append(f"{column} = ?")
             values.append(value)
     if len(query.ids) > _MAX_IDS:
-        raise Refused("invalid", f"checks can be asked for by up to {_MAX_IDS} ids at once")
+        raise Refused("invalid", f"too many check ids in one query: the limit is {_MAX_IDS}")
     if query.ids:
         conditions += [] if restricted else ["node IN (SELECT node FROM nodes)"]
         conditions.append(f"id IN ({', '.join('?' * len(query.ids))})")

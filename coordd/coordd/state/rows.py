@@ -182,7 +182,7 @@ class Rows(Tables):
         return Homes((row.prefix, row.cluster) for row in self.homes.select("ORDER BY prefix"))
 
     def forget_places(self) -> None:
-        """Invalidate the cached `copied` and `shard_map`."""
+        """Invalidate the cached `copied` and `places`."""
         self.__dict__.pop("copied", None)
         self.__dict__.pop("places", None)
 

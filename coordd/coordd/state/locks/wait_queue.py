@@ -132,7 +132,7 @@ def may_take_key(rows: Rows, key: str, session: str) -> bool:
     lock = rows.locks.get(key.removesuffix(lock_claims.LOCK_KEY))
     if lock is None:
         return True
-    if lock.holder:  # The key is free: who had the lock by it lost both in an earlier step of this transaction.
+    if lock.holder:  # The key is free: its holder lost it, and so the lock, earlier in this transaction.
         return lock.holder == session or (
             lock.mode == lock_claims.BY_KEY and lock_claims.holder_by_key(rows, lock.name) != lock.holder
         )

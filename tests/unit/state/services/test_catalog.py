@@ -180,7 +180,7 @@ def test_checks_by_node_service_and_status(world: World) -> None:
     assert asked(ListChecks(ids=("disk", "none"))) == [("n1", "disk"), ("n2", "disk")]
     assert asked(ListChecks(ids=("disk",), after="")) == [("n1", "disk"), ("n2", "disk")]
     assert asked(ListChecks(output="ok")) == [("n1", "alive")]
-    with pytest.raises(InvalidError, match="up to 100 ids"):
+    with pytest.raises(InvalidError, match="the limit is 100"):
         asked(ListChecks(ids=("disk",) * 101))
 
 
