@@ -35,7 +35,7 @@ class JoinPortSettings:
         form=SEED,
     )
     secret_file: Path | None = setting(
-        "file with the secret that all servers of the cluster share, from `coordctl keys cluster`", default=None
+        "file with the secret that all servers of the cluster share, from `coordctl keygen cluster`", default=None
     )
     secret: str = setting("that secret itself, in place of a file", default="", secret=True)
     join_address: str = setting(
@@ -65,9 +65,9 @@ class JoinPortSettings:
 
     def meeting_conflicts(self) -> Iterator[tuple[str, str]]:
         if self.secret and self.secret_file:
-            yield "secret", "can't stand beside secret_file: one of them is enough"
+            yield "secret", "can't be combined with secret_file: one of them is enough"
         if self.seeds and not self.has_secret:
-            yield "secret_file", "is missing: servers that join by names share a secret, from `coordctl keys cluster`"
+            yield "secret_file", "is missing: servers that join by names share a secret, from `coordctl keygen cluster`"
         if self.has_secret and not self.seeds:
             yield "join", 'must name the servers that share the secret, such as join = ["s1", "s2", "s3"]'
         if len(self.expected_names) < self.expect:
@@ -77,7 +77,7 @@ class JoinPortSettings:
                 yield (
                     f"join[{number}]",
                     (
-                        f"= {self.seeds[number]!r}: must say which server founds the cluster there, such as"
+                        f"= {self.seeds[number]!r}: must say which server bootstraps the cluster there, such as"
                         f" 's{number + 1}={self.seeds[number]}'"
                     ),
                 )

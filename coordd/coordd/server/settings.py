@@ -239,7 +239,7 @@ class ClientSettings:
     )
 
     def conflicts(self) -> Iterator[tuple[str, str]]:
-        yield from _several(self, 2, "beat", "heartbeat_interval_ms", "heartbeat_timeout_ms")
+        yield from _several(self, 2, "heartbeat", "heartbeat_interval_ms", "heartbeat_timeout_ms")
 
 
 @table
@@ -306,7 +306,7 @@ class ServerSettings(JoinPortSettings):
         default=Path("/var/lib/coordd"),
     )
     key_file: Path = setting(
-        "file with this server's key pair, from `coordctl keys generate`, or made at the first start of servers that share a"
+        "file with this server's key pair, from `coordctl keygen generate`, or made at the first start of servers that share a"
         " secret; by default server.key in data_dir",
         default=Path(),
     )
@@ -407,13 +407,16 @@ class ServerSettings(JoinPortSettings):
             yield "client_address", f"= {self.client_address!r}: must differ from raft_address"
         yield from self.meeting_conflicts()
         if self.join is not None and self.servers:
-            yield "join", "can't stand beside [[servers]]: a server either founds a cluster or joins one"
+            yield "join", "can't be combined with [[servers]]: a server either bootstraps a cluster or joins one"
         if self.join is not None and self.bootstrap:
-            yield "bootstrap", "= True: must be false beside [join]: a server either founds a cluster or joins one"
+            yield "bootstrap", "= True: must be false with [join]: a server either bootstraps a cluster or joins one"
         if self.admit and not self.has_secret:
-            yield "admit", "= True: needs secret_file: only servers that share a secret can ask to be taken in"
+            yield "admit", "= True: needs secret_file: only servers that share a secret can be admitted"
         if self.join is None and not self.servers:
-            yield "servers", "is missing: list the servers that found the cluster in [[servers]], or name one in [join]"
+            yield (
+                "servers",
+                "is missing: list the servers that bootstrap the cluster in [[servers]], or name one in [join]",
+            )
         yield from _repeated("moved", "name", (entry.name for entry in self.moved))
         if self.servers:
             yield from self._own_entry_conflicts()

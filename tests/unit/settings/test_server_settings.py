@@ -53,17 +53,17 @@ def put(values: dict[str, Any], dotted: str, value: Any) -> None:
     [
         ({"raft.election_ms": 100}, "raft.election_ms = 100: must be at least 3 heartbeats"),
         ({"raft.max_inflight_bytes": 2048}, "raft.max_inflight_bytes = 2048: must be at least max_append_bytes"),
-        ({"clients.heartbeat_timeout_ms": 1500}, "clients.heartbeat_timeout_ms = 1500: must be at least 2 beats"),
+        ({"clients.heartbeat_timeout_ms": 1500}, "clients.heartbeat_timeout_ms = 1500: must be at least 2 heartbeats"),
         ({"servers.0.raft_address": "0.0.0.0:8310"}, "servers[0].raft_address = '0.0.0.0:8310': means every address"),
         ({"client_advertise": "[::]:8311"}, "client_advertise = '[::]:8311': means every address"),
         ({"client_address": "10.0.0.1:8310"}, "client_address = '10.0.0.1:8310': must differ from raft_address"),
         ({"name": "beta"}, "servers has no entry for this server, whose name is 'beta'; it has alpha"),
         ({"servers.0.raft_address": "10.0.0.9:1"}, "servers[0].raft_address = '10.0.0.9:1': must be what this server"),
         ({"servers": []}, "servers is missing: list the servers"),
-        ({"join": {"address": "10.0.0.2:8310", "public_key": "x" * 40}}, "join can't stand beside [[servers]]"),
+        ({"join": {"address": "10.0.0.2:8310", "public_key": "x" * 40}}, "join can't be combined with [[servers]]"),
         (
             {"servers": [], "bootstrap": True, "join": {"address": "10.0.0.2:8310", "public_key": "x" * 40}},
-            "bootstrap = True: must be false beside [join]",
+            "bootstrap = True: must be false with [join]",
         ),
     ],
 )
@@ -99,13 +99,13 @@ def test_one_file_for_all_servers_needs_names_and_a_secret() -> None:
     ("changes", "sentence"),
     [
         ({"secret_file": None}, "secret_file is missing"),
-        ({"secret": "0" * 64}, "secret can't stand beside secret_file"),
+        ({"secret": "0" * 64}, "secret can't be combined with secret_file"),
         ({"join": None, "expect": None, "servers": example()["servers"]}, "join must name the servers"),
         ({"expect": 5}, "expect = 5: must be at most the number of names in join, which is 4"),
-        ({"expect": 4}, "join[3] = '10.0.0.4': must say which server founds the cluster there"),
+        ({"expect": 4}, "join[3] = '10.0.0.4': must say which server bootstraps the cluster there"),
         ({"join": ["s1", "s2", "s2=s9"]}, "join[2] = 's2=s9': names server s2 a second time"),
         ({"join": ["s 1"]}, "join = ['s 1']: must be a server's name"),
-        ({"servers": example()["servers"]}, "join can't stand beside [[servers]]"),
+        ({"servers": example()["servers"]}, "join can't be combined with [[servers]]"),
     ],
 )
 def test_contradictions_about_the_secret_are_refused(changes: dict[str, Any], sentence: str) -> None:
