@@ -144,8 +144,10 @@ class GatewayProcess:
         size = max(waiter.size, decoded_size(remote_query))  # the gateway keeps it decoded
         release: Callable[[], None] = partial(places.release, caller, size) if waiter.connection else lambda: None
         proved = token if isinstance(remote_query, Read | Write) else ""
-        one = _Waiting(self._numbers, waiter, traffic, proved, release)
-        ask = gateway.Ask(one.number, body.datacenter, token, max(1, budget), body.body, body.service, choice, rules)
+        pending = _Waiting(self._numbers, waiter, traffic, proved, release)
+        ask = gateway.Ask(
+            pending.number, body.datacenter, token, max(1, budget), body.body, body.service, choice, rules
+        )
         try:
             if waiter.connection:
                 places.acquire(caller, size)
@@ -156,8 +158,8 @@ class GatewayProcess:
             traffic.refused += 1
             raise
         traffic.passed += 1
-        self._waiting[one.number] = one
-        if waiter.connection and (earlier := self.waiting.add(waiter, one)) is not None:
+        self._waiting[pending.number] = pending
+        if waiter.connection and (earlier := self.waiting.add(waiter, pending)) is not None:
             self._forget(earlier)
 
     def ask_itself(
@@ -171,13 +173,13 @@ class GatewayProcess:
 
     def cancel(self, connection: bytes, request: int) -> None:
         """Drop a request whose client has stopped waiting, if it exists."""
-        if (one := self.waiting.remove(connection, request)) is not None:
-            self._forget(one)
+        if (pending := self.waiting.remove(connection, request)) is not None:
+            self._forget(pending)
 
     def gone(self, connection: bytes) -> None:
         """Drop the requests of a lost connection."""
-        for one in self.waiting.remove_all(connection):
-            self._forget(one)
+        for pending in self.waiting.remove_all(connection):
+            self._forget(pending)
 
     def _forget(self, one: _Waiting) -> None:
         del self._waiting[one.number]
@@ -211,29 +213,31 @@ class GatewayProcess:
     def metrics(self) -> dict[str, int | str]:
         """Return metrics for `coordctl info`, aggregated over all datacenters."""
         datacenters = self.datacenters()
-        beside = [one for one in self.datacenters(groups=True) if one not in datacenters]
+        beside = [remote for remote in self.datacenters(groups=True) if remote not in datacenters]
         return {
             "datacenters_joined": len(datacenters),
-            "datacenters_cut": sum(not one.up for one in datacenters),
-            "lost_datacenters": ", ".join(sorted(one.name for one in datacenters if not one.up)),
-            "datacenter_round_trip_ms": max((one.round_trip_us for one in datacenters), default=0) // 1000
+            "datacenters_cut": sum(not remote.up for remote in datacenters),
+            "lost_datacenters": ", ".join(sorted(remote.name for remote in datacenters if not remote.up)),
+            "datacenter_round_trip_ms": max((remote.round_trip_us for remote in datacenters), default=0) // 1000
             if datacenters
             else -1,
-            "datacenter_contact_ms": max((one.contact_ms for one in datacenters), default=-1),
-            "datacenter_requests": sum(one.requests for one in datacenters),
-            "datacenter_refused": sum(one.refused for one in datacenters),
+            "datacenter_contact_ms": max((remote.contact_ms for remote in datacenters), default=-1),
+            "datacenter_requests": sum(remote.requests for remote in datacenters),
+            "datacenter_refused": sum(remote.refused for remote in datacenters),
             "groups": len(beside),
-            "groups_cut": sum(not one.up for one in beside),
-            "lost_groups": ", ".join(sorted(one.name for one in beside if not one.up)),
+            "groups_cut": sum(not remote.up for remote in beside),
+            "lost_groups": ", ".join(sorted(remote.name for remote in beside if not remote.up)),
             **self._metrics_of_copies(),
         }
 
     def _metrics_of_copies(self) -> dict[str, int]:
         mirrors = self._node.machine.query(ListCopies(), ALLOW_ALL).value
         copies = mirrors.copies if isinstance(mirrors, Copies) else ()
-        current = min((one.current_at for one in copies if one.current_at and not one.in_charge), default=0)
+        current = min((mirror.current_at for mirror in copies if mirror.current_at and not mirror.in_charge), default=0)
         failing = [
-            one for one in copies if one.stopped or (one.trouble and not (one.in_charge and one.trouble == NO_PATH))
+            mirror
+            for mirror in copies
+            if mirror.stopped or (mirror.trouble and not (mirror.in_charge and mirror.trouble == NO_PATH))
         ]
         return {
             "copies": len(copies),
@@ -307,7 +311,7 @@ class GatewayProcess:
             self._lose(now, "it has ended")
         elif now - self._told_at > _SILENT_SECONDS:
             self._lose(now, "it hangs")
-        late = [number for number, one in self._waiting.items() if one.waiter.deadline <= now]
+        late = [number for number, pending in self._waiting.items() if pending.waiter.deadline <= now]
         for number in late:
             self._pipe.send(gateway.encode_gateway(gateway.Forget(number)))
             self._answer(number, error_body(OutcomeUnknownError("the other datacenter has not answered in time")))
@@ -354,7 +358,7 @@ class GatewayProcess:
 
     def _configure(self) -> None:
         if self._pipe is not None:
-            joined = tuple(one for _, one in self._joined.values())
+            joined = tuple(remote for _, remote in self._joined.values())
             self._pipe.send(gateway.encode_gateway(gateway.Configure(joined, self._leads)))
 
     def _told(self, lines: tuple[gateway.Line, ...], now: float) -> None:
@@ -404,8 +408,8 @@ class GatewayProcess:
         try:
             match decode_body(raw):
                 case Read(query):
-                    found = self._node.machine.query(query, ALLOW_ALL)
-                    answer(ReadResult(found.index, found.value))
+                    result = self._node.machine.query(query, ALLOW_ALL)
+                    answer(ReadResult(result.index, result.value))
                 case ServersRequest():
                     answer(self._servers())
                 case Write(encoded) if type(command := command_decoder.decode(encoded)) in PROPOSED:
@@ -416,12 +420,12 @@ class GatewayProcess:
             answer(error_body(self._node.answerable(error)))
 
     def _answer(self, number: int, body: object) -> None:
-        one = self._waiting.pop(number, None)
-        if one is not None:
-            one.release()
-            self.waiting.remove(one.waiter.connection, one.waiter.request)
+        pending = self._waiting.pop(number, None)
+        if pending is not None:
+            pending.release()
+            self.waiting.remove(pending.waiter.connection, pending.waiter.request)
             # The reply of the other side is sent on as it is, so only the gateway has decoded it.
-            (one.waiter.then or partial(self._answers.answer, one.waiter))(body)  # type: ignore[arg-type]
+            (pending.waiter.then or partial(self._answers.answer, pending.waiter))(body)  # type: ignore[arg-type]
 
 
 def start_process(directory: Path) -> tuple[Pipe, Process]:

@@ -162,7 +162,7 @@ def _faults(settings: ServerSettings, with_files: bool) -> Iterator[str]:
     from coordd.server.listeners import cluster_secret
     from coordd.transport.security import is_there, load_key_file
 
-    examples = [one.name for one in settings.servers if one.public_key.startswith(_EXAMPLE_KEY)]
+    examples = [server.name for server in settings.servers if server.public_key.startswith(_EXAMPLE_KEY)]
     if examples:
         yield f"servers: the public key of {', '.join(examples)} is still the one of the example"
     if not with_files:

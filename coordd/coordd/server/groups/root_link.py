@@ -31,7 +31,7 @@ class Belonging:
         told: DelegatedAcl,
     ) -> None:
         first = settings.first_cluster
-        servers = tuple(ServerElsewhere(one.address, one.public_key) for one in first.servers)
+        servers = tuple(ServerElsewhere(server.address, server.public_key) for server in first.servers)
         self._command = BelongTo(first.name, first.cluster_id, servers, settings.cluster_name, first.token)
         self._node = node
         self._propose = propose

@@ -67,13 +67,16 @@ class Plan(NamedTuple):
         """Return the setting `join`, which must be identical on all servers that bootstrap the
         group."""
         number = self.group.number
-        places = ((one.name, meeting_address(one.raft_address, one.client_address, number)) for one in self.members)
+        places = (
+            (member.name, meeting_address(member.raft_address, member.client_address, number))
+            for member in self.members
+        )
         return [f"{name}={address}" for name, address in sorted(places)]
 
 
 def meeting_address(raft_address: str, client_address: str, number: int) -> str:
     """Return the join address of a group's server, which uses the next free port."""
-    raft, client = (address_of(one, number) for one in (raft_address, client_address))
+    raft, client = (address_of(address, number) for address in (raft_address, client_address))
     host, _, taken = raft.rpartition(":")
     port = int(client.rpartition(":")[2]) + 1
     return f"{host}:{port + (port == int(taken))}"
@@ -115,7 +118,7 @@ def settings_of(plan: Plan, own: ServerSettings) -> dict[str, Any]:
             "name": group.known_as,
             "cluster_id": plan.cluster_id,
             "token": group.secret,
-            "servers": [{"address": one.client_address, "public_key": one.public_key} for one in plan.members],
+            "servers": [{"address": member.client_address, "public_key": member.public_key} for member in plan.members],
         },
     }
 
@@ -230,7 +233,7 @@ class Groups:
         """By directory name. Empty in a cluster without groups."""
         self._missed: dict[str, float] = {}
         """Since when each directory's group has been missing from the state."""
-        self._left: set[str] = {one.name for one in directory.iterdir()} if exists(directory) else set()
+        self._left: set[str] = {path.name for path in directory.iterdir()} if exists(directory) else set()
         """Directories left by an earlier process."""
         self._followed: tuple[object, ...] = ()
         """The inputs from which the servers were last planned."""

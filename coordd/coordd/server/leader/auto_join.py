@@ -63,14 +63,14 @@ class Decision(NamedTuple):
 def judge(here: Here, cluster: Membership) -> Decision | None:
     """Decide whether to admit a server that greets the leader. Returns None for a member."""
     name = here.member.name
-    if any(one.id == here.member.id for one in cluster.servers):
+    if any(peer.id == here.member.id for peer in cluster.servers):
         return None
-    earlier = [one for one in cluster.servers if one.name == name]
+    earlier = [peer for peer in cluster.servers if peer.name == name]
     if here.cluster_id not in ("", cluster.id):
         return Decision(has_other_data(name))
     if not cluster.admit:
         reason = "is not taken in by itself: autopilot's setting Admit is off"
-    elif here.cluster_id and all(one.silent < SILENT_SECONDS for one in earlier):
+    elif here.cluster_id and all(peer.silent < SILENT_SECONDS for peer in earlier):
         reason = "was removed from this cluster: stop it"
     elif obstacle := _obstacle(name, earlier, cluster):
         reason = f"is not taken in yet: {obstacle}"
@@ -82,16 +82,16 @@ def judge(here: Here, cluster: Membership) -> Decision | None:
 
 def _obstacle(name: str, earlier: Sequence[Server], cluster: Membership) -> str:
     """Return what the server has to wait for, or ""."""
-    if any(one.silent < SILENT_SECONDS for one in earlier):
+    if any(peer.silent < SILENT_SECONDS for peer in earlier):
         heard = f"the {name} that the cluster knows was heard less than {SILENT_SECONDS:.0f} s ago"
         return f"{heard}; if both run, one of them needs another name"
-    if any(one.id in cluster.connected for one in earlier):
+    if any(peer.id in cluster.connected for peer in earlier):
         return f"somebody is connected under the key of the {name} that the cluster knows"
-    voters = [one for one in cluster.servers if one.voter]
-    healthy = [one for one in voters if one not in earlier and max(one.silent, one.full) < _UNHEALTHY_SECONDS]
+    voters = [peer for peer in cluster.servers if peer.voter]
+    healthy = [peer for peer in voters if peer not in earlier and max(peer.silent, peer.full) < _UNHEALTHY_SECONDS]
     if 2 * len(healthy) <= len(voters):
         return "the other healthy voters are no majority"
-    if any(one.joining and one not in earlier and one.silent < SILENT_SECONDS for one in cluster.servers):
+    if any(peer.joining and peer not in earlier and peer.silent < SILENT_SECONDS for peer in cluster.servers):
         return "another server is about to become a voter"
     if not earlier and len(cluster.servers) >= _MAX_SERVERS:
         return f"the cluster has {len(cluster.servers)} servers"
@@ -102,7 +102,7 @@ def _addition(new: Member, earlier: Sequence[Server]) -> AddServerRequest:
     """Return the request that admits the server, in the role of its earlier incarnation or as a
     standby."""
     # If there are two earlier lives, the one without a vote is the later one.
-    old = next((one for one in earlier if not one.voter), None) or next(iter(earlier), None)
+    old = next((peer for peer in earlier if not peer.voter), None) or next(iter(earlier), None)
     stands_by = old is None or (old.standby and not old.joining)
     return AddServerRequest(
         new.name,
@@ -119,8 +119,8 @@ def most_are_lost(voters: Iterable[ServerId], greeted: Iterable[Here]) -> str:
     """Return what the operator has to do if too many voters came back with empty disks, or ""."""
     present = {here.member.name: here.member.id for here in greeted}
     voters = tuple(voters)
-    lost = sorted(server_name(one) for one in voters if present.get(server_name(one), one) != one)
-    left = sorted({server_name(one) for one in voters} - {*lost})
+    lost = sorted(server_name(peer) for peer in voters if present.get(server_name(peer), peer) != peer)
+    left = sorted({server_name(peer) for peer in voters} - {*lost})
     if not lost or 2 * len(left) > len(voters):
         return ""
     return (

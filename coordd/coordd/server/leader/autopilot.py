@@ -74,9 +74,9 @@ class Advice(NamedTuple):
 def advise(servers: Sequence[Server], settings: Autopilot) -> list[Advice]:
     """Return the changes to make and the reasons to wait. The caller makes the first change."""
     stable = settings.stabilization_ms / 1000
-    voters = [one for one in servers if one.voter]
-    standbys = [one for one in servers if one.standby and not one.joining]
-    ready = [one for one in standbys if _is_stable(one, settings)]
+    voters = [server for server in servers if server.voter]
+    standbys = [server for server in servers if server.standby and not server.joining]
+    ready = [server for server in standbys if _is_stable(server, settings)]
     advice = [
         *_withdraw(servers),
         *_replace_dead(voters, standbys, ready, stable),
@@ -85,7 +85,7 @@ def advise(servers: Sequence[Server], settings: Autopilot) -> list[Advice]:
         *_wait_for_days(voters, standbys, settings),
         *_remove_standbys(standbys, settings),
     ]
-    if not advice and all(_is_stable(one, settings) for one in voters):
+    if not advice and all(_is_stable(server, settings) for server in voters):
         advice += _improve(voters, ready, settings)
     return advice
 
@@ -96,11 +96,11 @@ def _is_stable(one: Server, settings: Autopilot) -> bool:
 
 
 def _withdraw(servers: Sequence[Server]) -> Iterator[Advice]:
-    heard = {one.id for one in servers if one.voter and one.silent < 1}
-    for one in servers:
-        if one.admitted_for in heard:
-            text = f"the earlier {one.name} is back with its disk: the new one, {one.id}, is removed"
-            yield Advice(text, RemoveServers((one.id,)))
+    heard = {server.id for server in servers if server.voter and server.silent < 1}
+    for server in servers:
+        if server.admitted_for in heard:
+            text = f"the earlier {server.name} is back with its disk: the new one, {server.id}, is removed"
+            yield Advice(text, RemoveServers((server.id,)))
 
 
 # --- dead voters ------------------------------------------------------------------------------------------------------
@@ -111,20 +111,20 @@ def _replace_dead(
 ) -> Iterator[Advice]:
     """Advise on voters that are dead or have a full disk, if there are standbys."""
     limit = max(MIN_SILENCE, stable)
-    for one in voters:
-        useless = max(one.silent, one.full)
-        if one.stable or useless < 1 or not standbys:
+    for server in voters:
+        useless = max(server.silent, server.full)
+        if server.stable or useless < 1 or not standbys:
             continue
-        why = "been silent" if one.silent >= one.full else "had a full disk"
-        reason = f"{one.name} has {why} for {span(useless)}"
+        why = "been silent" if server.silent >= server.full else "had a full disk"
+        reason = f"{server.name} has {why} for {span(useless)}"
         if useless < limit:
             yield Advice(f"{reason}: a standby takes its place after {span(limit)}")
         elif not ready:
             names = ", ".join(each.name for each in standbys)
             yield Advice(f"{reason}: no standby has been healthy for {span(stable)} to take its place ({names})")
         else:
-            chosen = _successor(one, voters, ready)
-            yield Advice(f"{reason}: {chosen.name} takes its place", ReplaceVoter(one.id, chosen.id))
+            chosen = _successor(server, voters, ready)
+            yield Advice(f"{reason}: {chosen.name} takes its place", ReplaceVoter(server.id, chosen.id))
 
 
 def _successor(dead: Server, voters: Sequence[Server], ready: Sequence[Server]) -> Server:
@@ -139,17 +139,17 @@ def _successor(dead: Server, voters: Sequence[Server], ready: Sequence[Server]) 
 
 
 def _remove_voters(voters: Sequence[Server], settings: Autopilot) -> Iterator[Advice]:
-    dead = [one for one in voters if one.silent >= (REPLACED_SECONDS if one.followed else DEAD_SECONDS)]
+    dead = [server for server in voters if server.silent >= (REPLACED_SECONDS if server.followed else DEAD_SECONDS)]
     if not dead:
         return
-    others = [one for one in voters if one not in dead]
+    others = [server for server in voters if server not in dead]
     minimum = max(_MIN_VOTERS, settings.min_quorum)
     reason = f"{dead[0].name} has been silent for {span(dead[0].silent)}"
     if not settings.cleanup_dead_servers:
         yield Advice(f"{reason} and stays: CleanupDeadServers is off")
     elif len(others) < minimum:
         yield Advice(f"{reason} and stays: there would be {len(others)} healthy voters, and {minimum} must be left")
-    elif not all(_is_stable(one, settings) for one in others):
+    elif not all(_is_stable(server, settings) for server in others):
         yield Advice(
             f"{reason} and stays until all others have been healthy for {span(settings.stabilization_ms / 1000)}"
         )
@@ -159,18 +159,19 @@ def _remove_voters(voters: Sequence[Server], settings: Autopilot) -> Iterator[Ad
 
 def _wait_for_days(voters: Sequence[Server], standbys: Sequence[Server], settings: Autopilot) -> Iterator[Advice]:
     """Report when a silent voter will be removed from a cluster without standbys."""
-    for one in voters:
-        due = REPLACED_SECONDS if one.followed else DEAD_SECONDS
-        if MIN_SILENCE <= one.silent < due and not standbys and settings.cleanup_dead_servers:
-            after = f"after {span(due)}" + ("" if one.followed else ", or a minute after another voter has joined")
-            yield Advice(f"{one.name} has been silent for {span(one.silent)}: it is removed {after}")
+    for server in voters:
+        due = REPLACED_SECONDS if server.followed else DEAD_SECONDS
+        if MIN_SILENCE <= server.silent < due and not standbys and settings.cleanup_dead_servers:
+            after = f"after {span(due)}" + ("" if server.followed else ", or a minute after another voter has joined")
+            yield Advice(f"{server.name} has been silent for {span(server.silent)}: it is removed {after}")
 
 
 def _remove_standbys(standbys: Sequence[Server], settings: Autopilot) -> Iterator[Advice]:
-    for one in standbys:
-        if settings.cleanup_dead_servers and one.silent >= DEAD_SECONDS:
+    for server in standbys:
+        if settings.cleanup_dead_servers and server.silent >= DEAD_SECONDS:
             yield Advice(
-                f"standby {one.name} has been silent for {span(one.silent)}: it is removed", RemoveServers((one.id,))
+                f"standby {server.name} has been silent for {span(server.silent)}: it is removed",
+                RemoveServers((server.id,)),
             )
 
 
@@ -178,7 +179,7 @@ def _remove_standbys(standbys: Sequence[Server], settings: Autopilot) -> Iterato
 
 
 def _fill(servers: Sequence[Server], ready: Sequence[Server], wanted: int) -> Iterator[Advice]:
-    voters = [one for one in servers if one.voter or one.joining]
+    voters = [server for server in servers if server.voter or server.joining]
     if len(voters) >= wanted or not ready:
         return
     chosen = _successor(Server(ServerId(""), voter=True), voters, ready)
@@ -189,13 +190,13 @@ def _fill(servers: Sequence[Server], ready: Sequence[Server], wanted: int) -> It
 def _improve(voters: Sequence[Server], ready: Sequence[Server], settings: Autopilot) -> Iterator[Advice]:
     """Advise replacing healthy voters with better standbys. This terminates, because each change
     adds a zone, or keeps the zones and raises a feature level."""
-    if any(one.zone is None or one.level is None for one in [*voters, *ready]):
+    if any(server.zone is None or server.level is None for server in [*voters, *ready]):
         return
     before = _zones(voters)
     best: tuple[tuple[int, int, bool], Server, Server] | None = None
     for old in voters:
         for new in ready:
-            zones = _zones([one for one in voters if one.id != old.id] + [new]) - before
+            zones = _zones([server for server in voters if server.id != old.id] + [new]) - before
             levels = 0 if settings.disable_upgrade_migration else (new.level or 0) - (old.level or 0)
             gain = zones, levels, not old.leads  # the leader is replaced last, since it must hand over first
             if gain[:2] > (0, 0) and (best is None or gain > best[0]):
@@ -209,4 +210,4 @@ def _improve(voters: Sequence[Server], ready: Sequence[Server], settings: Autopi
 
 def _zones(voters: Sequence[Server]) -> int:
     """Return the number of zones. A server that names none counts as a zone of its own."""
-    return len({one.zone or one.id for one in voters})
+    return len({server.zone or server.id for server in voters})

@@ -253,7 +253,7 @@ class CriticalServiceTimers:
 
     def sync(self, found: Iterable[CriticalService], now: float) -> None:
         """Sync with the services that are currently critical."""
-        self._since = {one: self._since.get(one, now) for one in found}
+        self._since = {service: self._since.get(service, now) for service in found}
 
     def is_due(self, now: float) -> bool:
         """Return whether a service was critical for too long. Call `sync` before `due` then, since
@@ -264,15 +264,15 @@ class CriticalServiceTimers:
         """Return the commands that deregister services whose time is over. If one is not accepted,
         the next `sync` finds the service again."""
         ended = self._ended(now)
-        for one in ended:
-            del self._since[one]
+        for service in ended:
+            del self._since[service]
         return [
             Deregister(node, service_id)
-            for node, service_id in dict.fromkeys((one.node, one.service_id) for one in ended)
+            for node, service_id in dict.fromkeys((service.node, service.service_id) for service in ended)
         ]
 
     def _ended(self, now: float) -> list[CriticalService]:
-        return [one for one, since in self._since.items() if now - since >= max(MIN_S, one.after_s)]
+        return [service for service, since in self._since.items() if now - since >= max(MIN_S, service.after_s)]
 
 
 ABANDONED_SECONDS = 600.0

@@ -91,10 +91,10 @@ class HealthWatch:
         servers = tuple(
             self._report_one(member, numeric(member.raft_address), settings, now) for member in self._node.members
         )
-        voters = [one for one in servers if one.voter]
-        tolerated = sum(one.healthy for one in voters) - (len(voters) // 2 + 1)
-        advice = (*self._troubles(now), *(one.text for one in self.advice(now)))
-        return ClusterHealth(all(one.healthy for one in servers), max(0, tolerated), servers, advice)
+        voters = [entry for entry in servers if entry.voter]
+        tolerated = sum(entry.healthy for entry in voters) - (len(voters) // 2 + 1)
+        advice = (*self._troubles(now), *(entry.text for entry in self.advice(now)))
+        return ClusterHealth(all(entry.healthy for entry in servers), max(0, tolerated), servers, advice)
 
     def _troubles(self, now: float) -> Iterator[str]:
         """Yield the problems of each member that this leader knows of."""

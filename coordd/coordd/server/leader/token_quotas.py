@@ -31,7 +31,7 @@ class Shares(Generic[T]):
     def take(self, ids: Collection[T], accessor: str, taken: int) -> None:
         """Acquire slots for new IDs of a token without operator:write. `taken` is the number of
         rows in the state. Raises: BusyError."""
-        new = [one for one in ids if one not in self._owners]
+        new = [id_ for id_ in ids if id_ not in self._owners]
         if not new:
             return  # the request is a repetition
         self._places.taken = max(taken, len(self._owners))
@@ -52,9 +52,9 @@ class Shares(Generic[T]):
         self.sync(())
         self._places.taken = 0
         with suppress(BusyError):  # there are more than are allowed now
-            for one, accessor in owners.items():
+            for id_, accessor in owners.items():
                 self._places.take(((_OF_TOKEN, accessor),), trusted=True)
-                self._owners[one] = accessor
+                self._owners[id_] = accessor
 
 
 class EventShares:

@@ -285,7 +285,7 @@ class Api:
         own = self._operator.overview.servers()
         joined = self._gateway.datacenters(groups=body.groups)
         if not self._is_operator(request.token):  # a fault names addresses
-            joined = tuple(msgspec.structs.replace(one, fault="") for one in joined)
+            joined = tuple(msgspec.structs.replace(remote, fault="") for remote in joined)
         return Datacenters(own.cluster_name, own.cluster_id, joined)
 
     def _is_operator(self, token: str) -> bool:

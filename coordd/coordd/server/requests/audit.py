@@ -36,11 +36,11 @@ class Audit:
         """Return a callback that logs each reply to this request."""
 
         def answered(body: wire.ReplyBody) -> None:
-            told = outcome(body)
-            if told["outcome"] == "denied" or self._is_wanted(request, body):
+            result = outcome(body)
+            if result["outcome"] == "denied" or self._is_wanted(request, body):
                 kind, about = described_request(request.body)
                 who = {"accessor": accessor, "source": source}
-                self._write(json_line(who | {"request": kind, "about": about} | told))
+                self._write(json_line(who | {"request": kind, "about": about} | result))
 
         return answered
 

@@ -32,12 +32,12 @@ def login_command(machine: Machine, login: Login, date: int) -> AclSetToken:
     who = identity_of(method, login.bearer.decode("ascii", "replace"))
     _require_new(machine, login)
     rules = machine.query(ListBindingRules(), ALLOW_ALL).value
-    own = [one for one in rules.rules if one.method == method.name] if isinstance(rules, BindingRules) else []
+    own = [item for item in rules.rules if item.method == method.name] if isinstance(rules, BindingRules) else []
     bindings = bound(own, who, login.datacenter)
     policies = machine.query(ListPolicies(), ALLOW_ALL).value
     roles = machine.query(ListRoles(), ALLOW_ALL).value
-    known = {one.name for one in policies.policies} if isinstance(policies, Policies) else set()
-    ids = {one.name: one.id for one in roles.roles} if isinstance(roles, Roles) else {}
+    known = {item.name for item in policies.policies} if isinstance(policies, Policies) else set()
+    ids = {item.name: item.id for item in roles.roles} if isinstance(roles, Roles) else {}
     bound_roles = tuple(ids[name] for name in bindings.roles if name in ids)
     grants = type(bindings.grants)(
         tuple(name for name in bindings.grants.policies if name in known),

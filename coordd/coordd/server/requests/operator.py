@@ -276,8 +276,10 @@ class Operator:
             """Return whether the affected server has the committed entry or is down. A server that
             is down queries the cluster when it starts."""
             peer = replica.leading.peers.get(server) if replica.leading else None
-            told = server == replica.me or (peer is not None and peer.match >= index) or self._health.is_down(server)
-            return replica.log.commit >= index and told
+            informed = (
+                server == replica.me or (peer is not None and peer.match >= index) or self._health.is_down(server)
+            )
+            return replica.log.commit >= index and informed
 
         text = f"{server} may start with the key {request.public_key}"
         self._until.append(_Until(waiter, known, lambda: wire.Ok(0, text), self._lost()))
@@ -417,9 +419,13 @@ class Operator:
             if own := said_by(member)[0]:
                 return self._resolver.choose(own)
             # This host may have several networks, and only the others know by which one they reach it.
-            told = [one for one in self._levels.places_told().values() if is_reachable(split_address(one)[0])]
-            known = [one for one in told if one in self._resolver.addresses(member.raft_address)]
-            return next(iter(known or told), "") or self._links.place_of(member, now)
+            addresses = [
+                candidate
+                for candidate in self._levels.places_told().values()
+                if is_reachable(split_address(candidate)[0])
+            ]
+            known = [candidate for candidate in addresses if candidate in self._resolver.addresses(member.raft_address)]
+            return next(iter(known or addresses), "") or self._links.place_of(member, now)
 
         with_names = self._node.machine.feature_level >= features.NAMES
         return address_change.due(members, place_of, said_by, self._resolver, with_names=with_names)

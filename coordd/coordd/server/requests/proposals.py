@@ -106,16 +106,16 @@ class Proposals:
         if isinstance(answer, Accepted):
             term = answer.term
             self._timed = self._timed or (answer.first, self._batch_at)
-            for index, one in enumerate(concerned, answer.first):
-                if isinstance(one, Waiter):
-                    self._waiting[index] = (term, one)
+            for index, owner in enumerate(concerned, answer.first):
+                if isinstance(owner, Waiter):
+                    self._waiting[index] = (term, owner)
             return
         body = error_body(refusal_error(answer, hint))
-        for one in concerned:
-            if isinstance(one, Waiter):
-                self._answers.answer(one, body)
+        for owner in concerned:
+            if isinstance(owner, Waiter):
+                self._answers.answer(owner, body)
             else:
-                one()
+                owner()
 
     def applied(self, batch: AppliedBatch, now: float) -> None:
         """Answer the clients whose entries were just applied."""
@@ -147,14 +147,16 @@ class Proposals:
     def _drop_late(self, now: float) -> None:
         body = error_body(TimedOutError("the deadline passed before the write was proposed"))
         kept: list[tuple[bytes, Concerned]] = []
-        for entry, one in zip(self.batch, self._concerned, strict=True):
-            if isinstance(one, Waiter) and one.deadline <= now:
-                self._answers.answer(one, body)
+        for entry, owner in zip(self.batch, self._concerned, strict=True):
+            if isinstance(owner, Waiter) and owner.deadline <= now:
+                self._answers.answer(owner, body)
             else:
-                kept.append((entry, one))
+                kept.append((entry, owner))
         self.batch = [entry for entry, _ in kept]
-        self._concerned = [one for _, one in kept]
-        self._deadline = min((one.deadline for one in self._concerned if isinstance(one, Waiter)), default=math.inf)
+        self._concerned = [owner for _, owner in kept]
+        self._deadline = min(
+            (owner.deadline for owner in self._concerned if isinstance(owner, Waiter)), default=math.inf
+        )
 
 
 def _outcome(same_entry: bool, result: Result | None, authorizer: Authorizer | None) -> ReplyBody:

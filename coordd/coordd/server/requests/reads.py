@@ -117,18 +117,18 @@ class Reads:
     def once_sure(self, waiter: Waiter, token: str, then: Callable[[float], ReplyBody | None]) -> None:
         """Reply with `then(now)` once the token's permissions are known from a state that has all
         writes acknowledged before this call. Raises: BusyError."""
-        told, waiting = self.authority.told, _Waiting(waiter, then)
-        if told is None:
+        delegated, waiting = self.authority.told, _Waiting(waiter, then)
+        if delegated is None:
             self._by_index(waiting)
             return
 
         def known() -> None:
-            if told.is_sure:
-                self._go_on(waiting, told.clock())
+            if delegated.is_sure:
+                self._go_on(waiting, delegated.clock())
             else:
                 self._answers.answer(waiter, error_body(nothing_told()))
 
-        told.ask(token, waiter.connection, known, waiter.size)
+        delegated.ask(token, waiter.connection, known, waiter.size)
 
     def await_leader(self, waiter: Waiter, then: Callable[[float], ReplyBody | None], now: float) -> bool:
         """Answer with the result of `then(now)` once there is a leader, or after
@@ -158,8 +158,8 @@ class Reads:
     def is_sure(self) -> bool:
         """Return whether a denial is final, because the permissions reflect all acknowledged
         writes."""
-        told = self.authority.told
-        return self.is_current() if told is None else told.is_sure
+        delegated = self.authority.told
+        return self.is_current() if delegated is None else delegated.is_sure
 
     def subscribe(self, waiter: Waiter, token: str, body: Subscribe, now: float) -> None:
         """Begin a subscription. Raises: RequestError."""
@@ -188,7 +188,7 @@ class Reads:
         if self._for_a_leader and self._is_decided:
             return True
         applied = self._node.machine.applied
-        return bool(self._applying) and any(asked and index <= applied for index, asked in self._applying)
+        return bool(self._applying) and any(batch and index <= applied for index, batch in self._applying)
 
     def turn(self, clock: Callable[[], float]) -> bool:
         """Begin new reads, and answer what can be answered within a time slice. Returns whether
@@ -209,8 +209,8 @@ class Reads:
             ready, self._ready = self._ready, []
             for confirmed in ready:
                 self._confirmed(confirmed, now)
-        for one in until(over, self._take_applied()):
-            self._go_on(one, clock())
+        for pending in until(over, self._take_applied()):
+            self._go_on(pending, clock())
         # Watches have a time slice of their own, so that clients with many reads can't delay them.
         self.show(clock)
         return self.unfinished
@@ -229,19 +229,19 @@ class Reads:
             self._watches.wake_all()
         unjudged, self._unjudged = self._unjudged, []
         self._watches.due |= {watch: None for watch in unjudged if self._watches.holds(watch)}
-        for number, asked in list(self._confirming.items()):
-            self._confirming[number] = self._keep_timely(asked, now)
+        for number, batch in list(self._confirming.items()):
+            self._confirming[number] = self._keep_timely(batch, now)
             if not self._confirming[number]:
                 del self._confirming[number]
         self._applying = [
-            (index, deque(timely)) for index, asked in self._applying if (timely := self._keep_timely(asked, now))
+            (index, deque(timely)) for index, batch in self._applying if (timely := self._keep_timely(batch, now))
         ]
 
     def _keep_timely(self, asked: Iterable[_Waiting], now: float) -> list[_Waiting]:
-        for one in asked:
-            if one.waiter.deadline <= now:
-                self._refuse(one, TimedOutError("the deadline passed before the read was confirmed"))
-        return [one for one in asked if one.waiter.deadline > now]
+        for pending in asked:
+            if pending.waiter.deadline <= now:
+                self._refuse(pending, TimedOutError("the deadline passed before the read was confirmed"))
+        return [pending for pending in asked if pending.waiter.deadline > now]
 
     # --- the ways to an answer ----------------------------------------------------------------------------------------
 
@@ -293,8 +293,8 @@ class Reads:
     def _confirmed(self, ready: ReadReady, now: float) -> None:
         confirmed = self._confirming.pop(ready.read, [])
         if ready.index is None:
-            for one in confirmed:
-                self._refuse(one, NoLeaderError("no leader has confirmed the read"))
+            for pending in confirmed:
+                self._refuse(pending, NoLeaderError("no leader has confirmed the read"))
         elif confirmed:
             self._applying.append((ready.index, deque(confirmed)))
 
@@ -302,11 +302,11 @@ class Reads:
         """Yield the reads whose index is applied. Those that the caller doesn't take go on waiting."""
         self._applying = [each for each in self._applying if each[1]]
         applied = self._node.machine.applied
-        for index, asked in self._applying:
-            while index <= applied and asked:
-                one = asked.popleft()
-                self.places.release(one.caller, one.waiter.size)
-                yield one
+        for index, batch in self._applying:
+            while index <= applied and batch:
+                pending = batch.popleft()
+                self.places.release(pending.caller, pending.waiter.size)
+                yield pending
 
     def _go_on(self, one: _Waiting, now: float) -> None:
         try:
@@ -326,7 +326,7 @@ class Reads:
         """Answer from the present state, or let a blocking read sleep."""
         read = asked.read
         answer: QueryAnswer | str
-        found: QueryAnswer | None = None
+        result: QueryAnswer | None = None
         try:
             machine = self._node.machine
             if read.index and asked.until > now and not _is_of_another_cluster(read, machine.applied):
@@ -334,13 +334,13 @@ class Reads:
                 # If the index of the topics decided who blocks, that would reveal hidden changes.
                 hides = is_restricted(read.query, authorizer) or _leaves_out(read.query)
                 if hides or max(1, machine.topic_index(machine.topics(read.query))) > read.index:
-                    found = self._answer(asked.token, read.query)
-                if found is None or found.index <= read.index:
+                    result = self._answer(asked.token, read.query)
+                if result is None or result.index <= read.index:
                     self._require_news(read)
                     standing = self.authority.standing(asked.token)
                     self._watches.block(asked.waiter, asked.token, read, asked.until, standing)
                     return None
-            answer = found or self._answer(asked.token, read.query)
+            answer = result or self._answer(asked.token, read.query)
         except DeniedError as error:
             # Keep only the text. The exception refers to this frame, so the two would keep the
             # request in memory until the garbage collector runs.

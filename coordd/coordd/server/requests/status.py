@@ -48,8 +48,8 @@ class History:
     def told(self, now: float) -> tuple[Sample, ...]:
         """Return the samples, the oldest first."""
         return tuple(
-            Sample(int(1000 * (now - at)), one.last_index, one.term, one.write_p50_ms, one.write_p99_ms)
-            for at, one in self._samples
+            Sample(int(1000 * (now - at)), sample.last_index, sample.term, sample.write_p50_ms, sample.write_p99_ms)
+            for at, sample in self._samples
         )
 
 

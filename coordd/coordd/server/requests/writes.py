@@ -263,7 +263,7 @@ class Writes:
         self._proposals.add(
             encode_command(CommandHeader(state_time, client, number, lowest), command),
             waiter,
-            [_unnumbered(state_time, encode(one)) for one in before] if before else (),
+            [_unnumbered(state_time, encode(earlier)) for earlier in before] if before else (),
         )
 
     def _stamped(self, command: Command, authorizer: Authorizer) -> Command:

@@ -144,18 +144,18 @@ class DelegatedAcl:
         """Handle the parent's replies. Call this when the pipe is readable."""
         for frame in self.pipe.receive():
             reply = decode_reply(frame)
-            if (found := self._under_way.pop(reply.id, None)) is not None:
-                self._answered(*found, reply.body)
+            if (in_flight := self._under_way.pop(reply.id, None)) is not None:
+                self._answered(*in_flight, reply.body)
         self._send()
 
     def tick(self) -> None:
         """Time out overdue lookups."""
         self.knows("")  # so `is_silent` is known without requests, too
         late = self.clock() - _ANSWER_SECONDS
-        for number in [number for number, (_, asked) in self._under_way.items() if asked.at <= late]:
+        for number in [number for number, (_, lookup) in self._under_way.items() if lookup.at <= late]:
             self._answered(*self._under_way.pop(number), None)
         for connection, questions in list(self._next.items()):
-            self._next[connection] = {question: asked for question, asked in questions.items() if asked.at > late}
+            self._next[connection] = {question: lookup for question, lookup in questions.items() if lookup.at > late}
             for question in questions.keys() - self._next[connection].keys():
                 self._answered(question, questions[question], None)
         self._send()
@@ -179,15 +179,15 @@ class DelegatedAcl:
 
     def _answered(self, question: _Question, asked: _OpenQuestion, body: ReplyBody | None) -> None:
         """Handle a reply (None for a timeout), and resume the waiting requests."""
-        token, told = question.token, _told(body, self.clock())
-        if told.is_known:
-            self._heard_at = told.at
+        token, resolved = question.token, _told(body, self.clock())
+        if resolved.is_known:
+            self._heard_at = resolved.at
             self._valid.pop(token, None)
-        place = self._valid if told.rules is not None else self._others
-        place[token] = told
+        place = self._valid if resolved.rules is not None else self._others
+        place[token] = resolved
         if len(place) > _MAX_TOKENS:
             place.popitem(last=False)
-        self.is_sure = told.is_known and (question.surely or told.rules is None)
+        self.is_sure = resolved.is_known and (question.surely or resolved.rules is None)
         for caller, size, then in asked.waiting:
             self._places.leave(caller, size)
             then()

@@ -59,10 +59,10 @@ class Waits(Generic[T]):
 
     def remove(self, connection: bytes, request: int) -> T | None:
         of_client = self._of.get(connection, {})
-        one = of_client.pop(request, None)
-        if one is not None and not of_client:
+        entry = of_client.pop(request, None)
+        if entry is not None and not of_client:
             del self._of[connection]
-        return one
+        return entry
 
     def remove_all(self, connection: bytes) -> Collection[T]:
         return self._of.pop(connection, {}).values()

@@ -68,7 +68,7 @@ def _registration(command: Register) -> None:
     for service in command.service_details:
         _require_object("mesh definition of a service", service.mesh)
     for fields in command.later_fields:
-        later = tuple(one for one in _TABLES.get(fields.thing, ()) if one.is_later)
+        later = tuple(entry for entry in _TABLES.get(fields.thing, ()) if entry.is_later)
         # Agents check new registrations themselves, and send older ones unchanged.
         if fault := value_fault(later, fields.values, bounded=command.run is None):
             raise InvalidError(f"a field of {fields.thing} {fields.id} can't be read: {fault}")
@@ -100,9 +100,9 @@ def _joining(command: JoinDatacenter) -> None:
 
 
 def _remote(command: JoinDatacenter | RenewDatacenter) -> None:
-    for one in command.servers:
-        require_address("client", one.address)
-        require_key(one.public_key)
+    for entry in command.servers:
+        require_address("client", entry.address)
+        require_key(entry.public_key)
 
 
 def _require_object(what: str, text: str) -> None:
