@@ -54,7 +54,9 @@ def test_a_misspelt_resource_is_refused() -> None:
         split_resource("keys:a")
 
 
-@pytest.mark.parametrize(("text", "told"), [("key", "which key"), ("operator:", "takes no name"), ("acl:x", "as a whole")])
+@pytest.mark.parametrize(
+    ("text", "told"), [("key", "which key"), ("operator:", "takes no name"), ("acl:x", "takes no name")]
+)
 def test_what_is_ruled_by_name_needs_one(text: str, told: str) -> None:
     with pytest.raises(InvalidError, match=told):
         split_resource(text)

@@ -119,7 +119,7 @@ def note_servers(rows: Rows, before: Configuration, after: Configuration) -> Non
 def listed(rows: Rows, query: ListTimeline, authorizer: Authorizer, accessor: str) -> Timeline:
     """Return a page. Raises: Refused."""
     if sum((bool(query.service), bool(query.node), query.lock is not None, query.key is not None)) > 1:
-        raise Refused("invalid", "ask for a service, a node, a lock or a key, not for several of them")
+        raise Refused("invalid", "specify at most one of service, node, lock and key")
     maximum = max(1, min(query.limit, MAX_ROWS))
     if query.key is not None:
         page = _keys(rows, query, maximum)
@@ -138,7 +138,7 @@ def _mark(text: str, numbers: int) -> tuple[int, ...]:
         return (_LAST,) * numbers
     parts = text.split(" ", numbers)
     if len(parts) < numbers or not all(part.isdecimal() and len(part) < 20 for part in parts[:numbers]):
-        raise Refused("invalid", "this is not the mark of a page")
+        raise Refused("invalid", "invalid page cursor: use the one from the previous page")
     return tuple(min(int(one), _LAST) for one in parts[:numbers])
 
 

@@ -307,9 +307,9 @@ def test_pages_together_have_each_row_once(newest: World, of: dict[str, Any]) ->
 @pytest.mark.parametrize("after", ["x", "1", "1 x", "-1 2", "9" * 30 + " 1", "² 1"])
 def test_a_wrong_mark_is_refused(newest: World, after: str) -> None:
     for of in ({}, {"lock": ""}):
-        with pytest.raises(CoorddError, match="not the mark of a page"):
+        with pytest.raises(CoorddError, match="invalid page cursor"):
             page(newest, after=after, **of)
-    with pytest.raises(CoorddError, match="not for several"):
+    with pytest.raises(CoorddError, match="at most one of"):
         page(newest, service="web", lock="")
 
 
