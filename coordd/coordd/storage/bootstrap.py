@@ -48,7 +48,7 @@ def read_bootstrap(directory: Path, server: ServerId) -> BootstrapRecord:
     try:
         file = msgspec.json.decode(content, type=_File)
         if file.checksum != _checksum(file.server, file.record):
-            raise msgspec.ValidationError("its checksum is that of another content")
+            raise msgspec.ValidationError("checksum mismatch")
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise DamagedError(f"{path} is damaged ({error}): let this server start with an empty folder") from error
     return file.record if file.server == server else BootstrapRecord()

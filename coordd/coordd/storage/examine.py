@@ -63,7 +63,7 @@ def examine(directory: Path, used: bool, tail_bytes: int) -> tuple[Mark, Verdict
         return None
     if stray:
         raise DamagedError(
-            f"{directory / _ROLLBACK} should not exist: another program wrote to raft.db; restore the folder"
+            f"{directory / _ROLLBACK} should not exist: another program wrote to raft.db; restore the directory"
         )
     if mark is None:
         if used:
@@ -134,8 +134,8 @@ def _no_room(directory: Path, names: tuple[str, ...], error: CoorddError) -> Sto
     size = sum((directory / name).stat().st_size for name in names)
     kind = DiskFullError if isinstance(error, DiskFullError) else StorageError
     return kind(
-        f"{directory / DATABASE} needs a look after an unclean stop, for which {tempfile.gettempdir()} has no room or"
-        f" right: free {size} bytes there or set TMPDIR ({error})"
+        f"{directory / DATABASE} must be verified after a crash, but {tempfile.gettempdir()} lacks space or"
+        f" permissions: free {size} bytes there or set TMPDIR ({error})"
     )
 
 
@@ -160,7 +160,7 @@ def _judge_file(
             application = connection.execute("PRAGMA application_id").fetchone()[0]
             version = connection.execute("PRAGMA user_version").fetchone()[0]
             if application != APPLICATION_ID:
-                raise DamagedError(f"{database} is damaged (it is no log of coordd)")
+                raise DamagedError(f"{database} is damaged (it is not a coordd log)")
             if version != VERSION:
                 raise StorageError(f"{database} has format {version}, this program knows {VERSION}: upgrade coordd")
             if records.newest:

@@ -15,7 +15,7 @@ from pathlib import Path
 from coordd.errors import CoorddError, DamagedError, DiskFullError, InUseError, StorageError
 
 NO_SPACE = (errno.ENOSPC, errno.EDQUOT)
-RESTORE = "restore it, or, if other servers have the data, let this one join anew with an empty folder"
+RESTORE = "restore it, or, if other servers have the data, rejoin this one with an empty data directory"
 """Advice for a corrupt file. It allows for this server being the only or the last one of its
 cluster."""
 _NO_SPACE_OF_SQLITE = ("SQLITE_FULL", "SQLITE_IOERR_SHMSIZE")

@@ -27,7 +27,7 @@ def prepare_directory(directory: Path) -> None:
             directory.mkdir(mode=DIRECTORY_MODE, parents=True)
             sync_directory(directory.parent)
         if not is_directory(directory):
-            raise StorageError(f"{directory} is not a folder: name one in the configuration")
+            raise StorageError(f"{directory} is not a directory: name one in the configuration")
         if who := close_to_others(directory, SERVER):
             text = f"{directory} is open to {who}, and has other things in it or belongs to another user"
             raise StorageError(f"{text}: name a folder of its own")
@@ -157,7 +157,7 @@ class DirectoryLock:
                 if error.errno != errno.EWOULDBLOCK:
                     raise
                 raise InUseError(
-                    f"{directory} is in use by another process: stop that one, or name another folder"
+                    f"{directory} is in use by another process: stop it, or use another directory"
                 ) from error
 
     def release(self) -> None:

@@ -44,8 +44,8 @@ class Identity(msgspec.Struct, frozen=True):
         belongs to another cluster."""
         if self.cluster_id and self.cluster_id != cluster_id:
             raise StorageError(
-                f"the data folder of server {self.name} belongs to cluster {self.cluster_id}, not to {cluster_id}:"
-                " use another data folder"
+                f"the data directory of server {self.name} belongs to cluster {self.cluster_id}, not to {cluster_id}:"
+                " use another data directory"
             )
         return msgspec.structs.replace(self, cluster_id=cluster_id)
 
@@ -85,11 +85,11 @@ def read_identity(directory: Path, name: str) -> Identity | None:
         sealed = msgspec.json.decode(content, type=_Sealed)
         identity = Identity(sealed.name, sealed.incarnation, sealed.boot, sealed.cluster_id)
         if sealed != _seal(identity):
-            raise msgspec.ValidationError("its checksum is that of another content")
+            raise msgspec.ValidationError("checksum mismatch")
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise DamagedError(f"{path} is damaged ({error}): {RESTORE}") from error
     if identity.name != name:
-        raise StorageError(f"{directory} belongs to server {identity.name}, not to {name}: use another data folder")
+        raise StorageError(f"{directory} belongs to server {identity.name}, not to {name}: use another data directory")
     return identity
 
 

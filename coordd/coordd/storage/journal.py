@@ -163,7 +163,7 @@ def read_journal(path: Path, mark: Mark) -> Records:
         content = path.read_bytes() if exists(path) else b""
     if len(content) != 2 * COPY_BYTES:
         raise DamagedError(
-            f"{path} is {'damaged' if content else 'missing'}, and with it what this server has promised since entry"
+            f"{path} is {'damaged' if content else 'missing'}, and with it the writes acknowledged since entry"
             f" {mark.last}: {RESTORE}"
         )
     records: list[Record] = []

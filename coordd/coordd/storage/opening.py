@@ -63,7 +63,7 @@ def look(directory: Path, used: bool, tail_bytes: int) -> tuple[Mark, Verdict] |
     except DamagedError as error:
         if not used or read_certain_mark(directory / HIGH_WATER) is None:
             raise
-        advice = "if other servers of its cluster are whole, run coordd once with --refill, and they will refill it"
+        advice = "if other servers of its cluster are healthy, run coordd once with --resync to fetch the log from them"
         raise DamagedError(f"{error}; {advice}") from error
 
 

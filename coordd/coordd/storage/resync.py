@@ -44,12 +44,12 @@ def _forget(directory: Path, name: str) -> Index:
     lock = DirectoryLock(directory)
     try:
         if read_identity(directory, name) is None:
-            raise StorageError(f"{directory} was never used by a server: there is nothing to refill")
+            raise StorageError(f"{directory} was never used by a server: there is nothing to resync")
         mark = read_certain_mark(directory / HIGH_WATER)
         if mark is None:
             raise DamagedError(
                 f"{directory / HIGH_WATER} is missing or damaged, and nothing else tells what this server has promised:"
-                " if others have the data, remove the server from its cluster and add it anew, with an empty folder"
+                " if others have the data, remove the server from its cluster and add it again with an empty directory"
             )
         _require_others(directory)
         newest = read_journal(directory / JOURNAL, mark).newest

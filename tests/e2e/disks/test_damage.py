@@ -134,7 +134,7 @@ def test_damaged_log_is_resynced_on_an_operators_order(small: ServerCluster) -> 
     command = [sys.executable, "-c", "from coordd.server.main import main; main()", "--config", str(victim.config)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=3 * PATIENCE, check=False)
     assert done.returncode == 3, done.stderr
-    assert "--refill" in done.stderr
+    assert "--resync" in done.stderr
     done = subprocess.run([*command, "--refill"], capture_output=True, text=True, timeout=3 * PATIENCE, check=False)
     assert done.returncode == 0, done.stderr
     assert str(victim.data / KEPT) in done.stdout

@@ -65,7 +65,7 @@ def refused(directory: Path, text: str) -> None:
         LogStore.open(directory, NAME)
     assert str(directory) in str(caught.value)
     assert "\n" not in str(caught.value)
-    assert ("empty folder" in str(caught.value)) == ("if other servers have the data" in str(caught.value))
+    assert ("empty data directory" in str(caught.value)) == ("if other servers have the data" in str(caught.value))
     assert fingerprint(directory) == before
 
 

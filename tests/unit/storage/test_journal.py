@@ -409,7 +409,7 @@ def test_a_journal_that_is_gone_is_refused(killed: Path) -> None:
     with pytest.raises(DamagedError, match="journal is damaged"):
         LogStore.open(killed, NAME)
     (killed / JOURNAL).unlink()
-    with pytest.raises(DamagedError, match=r"journal is missing.* --refill"):
+    with pytest.raises(DamagedError, match=r"journal is missing.* --resync"):
         LogStore.open(killed, NAME)
     with pytest.raises(DamagedError, match="journal is missing"):
         forget_log(killed, NAME)

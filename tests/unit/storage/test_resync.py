@@ -32,7 +32,7 @@ def damaged(tmp_path: Path) -> Path:
 
 def test_resync_empties_the_log_and_keeps_the_acked_index(damaged: Path) -> None:
     before = fingerprint(damaged)
-    with pytest.raises(DamagedError, match="--refill"):
+    with pytest.raises(DamagedError, match="--resync"):
         LogStore.open(damaged, NAME)
     assert forget_log(damaged, NAME) == 9
     kept = fingerprint(damaged / KEPT)
@@ -85,7 +85,7 @@ def test_killed_in_the_middle_it_is_done_again(damaged: Path, survived: str) -> 
 
     with crash_at(resync, survived):
         forget_log(damaged, NAME)
-    with pytest.raises(DamagedError, match=r"missing.*--refill"):
+    with pytest.raises(DamagedError, match=r"missing.*--resync"):
         LogStore.open(damaged, NAME)
     assert forget_log(damaged, NAME) == 9
     assert (damaged / KEPT / "raft.db").read_bytes() == original
@@ -110,7 +110,7 @@ def test_with_a_damaged_slot_of_the_mark_it_is_refused(damaged: Path, offset: in
 
 def test_without_a_mark_it_is_refused(damaged: Path) -> None:
     (damaged / "high_water").unlink()
-    with pytest.raises(DamagedError, match="add it anew"):
+    with pytest.raises(DamagedError, match="add it again"):
         forget_log(damaged, NAME)
 
 

@@ -158,7 +158,7 @@ class Meeting:
         servers = self._operator.overview.servers()
         if isinstance(request.body, ServersRequest) and servers.servers:
             return Reply(request.id, servers)
-        return Reply(request.id, error_body(NoLeaderError("servers meet here: they answer at their client ports")))
+        return Reply(request.id, error_body(NoLeaderError("this is a join port: send requests to a client port")))
 
     def _hear(self, message: FoundingQuestion | Here) -> list[FoundingAnswer | Servers | Outside]:
         if not isinstance(message, Here):

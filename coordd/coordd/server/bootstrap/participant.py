@@ -233,7 +233,7 @@ class BootstrapTalk:
             return f"two servers are called {founder}: give one of them another name"
         if message.names != self._names or self._me.name not in self._names:
             return (
-                f"server {founder} founds a cluster of {', '.join(message.names)}, but the file of {self._me.name} names"
+                f"server {founder} bootstraps a cluster of {', '.join(message.names)}, but the file of {self._me.name} names"
                 f" {', '.join(self._names) or 'nobody'}: give both the same list"
             )
         return ""

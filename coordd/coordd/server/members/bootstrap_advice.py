@@ -49,7 +49,7 @@ def next_step(
         return f"{empty}; {'nothing is to be done' if by_id else alone}"
     others = [other for other in settings.expected_names if other != name]
     if not by_id and len(others) < len(settings.expected_names):
-        return f"this server founds a cluster as soon as it has met {', '.join(others) or 'nobody'}"
+        return f"this server bootstraps a cluster as soon as it has reached {', '.join(others) or 'nobody'}"
     if by_id and settings.has_secret and answer != "":
         return answer or f"this server has asked the cluster of {', '.join(_names(by_id.values()))} to take it in"
     earlier = next((member for member in by_id.values() if member.name == name), None)

@@ -33,7 +33,7 @@ def require_own_name(settings: ServerSettings) -> None:
     if known not in ("", name):
         raise InUseError(
             f"{settings.data_dir} belongs to server {known}, and this host is called {name}: if it is the same server, set"
-            f' name = "{known}"; if not, use another data folder'
+            f' name = "{known}"; if not, use another data directory'
         )
     if not known and name in UNNAMED_HOSTS and settings.expected_names and name not in settings.expected_names:
         raise InUseError(
@@ -82,7 +82,7 @@ def require_membership(
     if configuration.cluster_name != settings.cluster_name:
         raise ConfigError(
             f"data_dir {settings.data_dir} belongs to cluster {configuration.cluster_name!r}, but cluster_name is"
-            f" {settings.cluster_name!r}: use another data folder, or the right name"
+            f" {settings.cluster_name!r}: use another data directory, or the right name"
         )
     if all(member.id == me for member in configuration.members):
         require_key(

@@ -129,7 +129,7 @@ class SnapshotBuilder:
         if self._draft is None or found.index != self._draft.position.applied:
             return
         if found.chain is None:
-            self._give_up(StorageError("the log was cut beyond the snapshot while it was built"))
+            self._give_up(StorageError("the log was compacted past the snapshot while it was built"))
         else:
             self._draft.chain = found.chain
 

@@ -60,7 +60,7 @@ def test_server_with_the_secret_waits_for_the_leaders_reason(tmp_path: Path) -> 
 
 
 def test_bootstrapping_server_logs_which_servers_it_waits_for(tmp_path: Path) -> None:
-    assert advice(tmp_path, expect=3).endswith("as soon as it has met s2, s3")
+    assert advice(tmp_path, expect=3).endswith("as soon as it has reached s2, s3")
     assert "add-peer s1" in advice(tmp_path, member(sid("s2")), expect=3)
 
 
