@@ -50,7 +50,7 @@ def read_bootstrap(directory: Path, server: ServerId) -> BootstrapRecord:
         if file.checksum != _checksum(file.server, file.record):
             raise msgspec.ValidationError("checksum mismatch")
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-        raise DamagedError(f"{path} is damaged ({error}): let this server start with an empty folder") from error
+        raise DamagedError(f"{path} is damaged ({error}): let this server start with an empty directory") from error
     return file.record if file.server == server else BootstrapRecord()
 
 

@@ -30,7 +30,7 @@ def prepare_directory(directory: Path) -> None:
             raise StorageError(f"{directory} is not a directory: name one in the configuration")
         if who := close_to_others(directory, SERVER):
             text = f"{directory} is open to {who}, and has other things in it or belongs to another user"
-            raise StorageError(f"{text}: name a folder of its own")
+            raise StorageError(f"{text}: use a dedicated directory")
         if not os.access(directory, os.R_OK | os.W_OK | os.X_OK):
             raise StorageError(
                 f"{directory} is not accessible to user id {os.geteuid()}: change its owner or permissions"

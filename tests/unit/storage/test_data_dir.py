@@ -54,7 +54,7 @@ def test_data_dir_is_made_private_unless_it_has_other_files(tmp_path: Path) -> N
     home = tmp_path / "home"
     home.mkdir(mode=0o755)
     (home / "letters").touch()
-    with pytest.raises(StorageError, match="name a folder of its own"):
+    with pytest.raises(StorageError, match="use a dedicated directory"):
         LogStore.open(home, NAME)
     assert home.stat().st_mode & 0o777 == 0o755
 

@@ -57,7 +57,7 @@ def next_step(
         add = f"`{add_peer(own, replaces=False)}`"
         if by_id:
             return f"this server is no member of the cluster of {', '.join(_names(by_id.values()))}: {add} adds it"
-        bootstrap = "" if settings.join else "`coordctl operator raft bootstrap` founds one, "
+        bootstrap = "" if settings.join else "`coordctl operator raft bootstrap` creates one, "
         return f"this server belongs to no cluster yet: {bootstrap}{add} adds it to another"
     replace = f"`{add_peer(own, replaces=True)}`"
     if (earlier.raft_address, earlier.public_key) == (raft_address, public_key):

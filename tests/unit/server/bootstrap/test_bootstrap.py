@@ -32,7 +32,7 @@ def test_operator_gets_advice_that_fits_the_cluster(tmp_path: Path) -> None:
     adding = f"add-peer s1 --raft 10.0.0.1:8310 --client 10.0.0.1:8311 --public-key '{key('s1')}'"
     replacing = adding.replace("s1 --raft", "s1 --replaces s1 --raft")
     nobody = advice(tmp_path)
-    assert "raft bootstrap` founds one" in nobody
+    assert "raft bootstrap` creates one" in nobody
     assert adding in nobody
     assert "bootstrap" not in advice(tmp_path, join=True)
     removed = advice(tmp_path, two)

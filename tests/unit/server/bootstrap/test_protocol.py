@@ -35,7 +35,7 @@ def test_rule_77_every_order_of_events_bootstraps_exactly_one_cluster(bounds: Bo
         Edit(AGREEMENT + "conclude", "all(name in answers for name in others)", "answers"),
         Edit(AGREEMENT + "answer", "if ballot < record.promised:", "if False:"),
         Edit(AGREEMENT + "act", "ballot != record.promised or", ""),
-        Edit(AGREEMENT + "conclude", "if elsewhere:", "if False:"),
+        Edit(AGREEMENT + "conclude", "if foreign:", "if False:"),
     ],
     ids=["a majority founds", "the last who asks wins", "an old ballot counts", "members are passed over"],
 )
@@ -95,5 +95,5 @@ def test_damaged_promise_does_not_count(tmp_path: Path) -> None:
     write_bootstrap(tmp_path, ONE.id, BootstrapRecord(BALLOT))
     path = tmp_path / "founding.json"
     path.write_bytes(path.read_bytes().replace(b"1,", b"2,", 1))
-    with pytest.raises(DamagedError, match="empty folder"):
+    with pytest.raises(DamagedError, match="empty directory"):
         read_bootstrap(tmp_path, ONE.id)
