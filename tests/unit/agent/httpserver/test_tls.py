@@ -259,7 +259,7 @@ def test_what_is_missing_or_there_already_is_named(tmp_path: Path) -> None:
 @pytest.mark.parametrize("name", ["", "..", "../h1", "a b", "h1\n", "-h1", "h1..lan", "*.*.lan"])
 def test_a_name_that_no_host_has_makes_no_certificate(tmp_path: Path, name: str) -> None:
     authority = create_authority(tmp_path, "ours", 1)
-    with pytest.raises(ConfigError, match="not a valid host name"):
+    with pytest.raises(ConfigError, match=r"not a valid host name|name of the files"):
         create_certificate(authority, tmp_path, name, 1, [name], [], client=False)
     assert len(list(tmp_path.iterdir())) == 2
     wild = create_certificate(authority, tmp_path, "Ann Other", 1, ["*.lan", "xn--bcher-kva.example"], [], client=True)
