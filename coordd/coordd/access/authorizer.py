@@ -83,7 +83,7 @@ class Authorizer:
             for resource, level in policy.whole.items():
                 self._whole[resource] = _stronger(self._whole.get(resource), level)
         self._ranges: dict[Access, list[ByteRange]] = {
-            access: _joined(one for rule in rules for one in rule.ranges if one.level in levels)
+            access: _joined(span for rule in rules for span in rule.ranges if span.level in levels)
             for access, levels in _RANGE_LEVELS.items()
         }
         self._lengths = {
@@ -171,7 +171,7 @@ class Authorizer:
 
     def range_bounds(self, access: Access) -> set[str]:
         """Return the boundaries of the token's key ranges, as strings."""
-        bounds = (first_text(bound) for one in self._ranges[access] for bound in one)
+        bounds = (first_text(bound) for span in self._ranges[access] for bound in span)
         return set() if self.unrestricted else {bound for bound in bounds if bound}
 
     def deciding(self, resource: str, name: str) -> Deciding:

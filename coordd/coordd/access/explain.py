@@ -40,7 +40,7 @@ def split_resource(text: str) -> tuple[str, str]:
     if resource in RESOURCES and not named:
         raise InvalidError(f"which {resource}? Name one, such as {resource}:web")
     if resource not in RESOURCES:
-        known = ", ".join((*(f"{one}:NAME" for one in RESOURCES), *WHOLES))
+        known = ", ".join((*(f"{kind}:NAME" for kind in RESOURCES), *WHOLES))
         raise InvalidError(f"no resource {resource!r}; known are {known}")
     return resource, name
 
@@ -67,21 +67,23 @@ def reason_of(found: ExplainedTokens, token: ExplainedToken, resource: str, name
     if not deciding.part:
         default = "deny" if resource == "acl" else found.default
         return Reason(allowed, f"none of its rules speaks of it, and the default is {default}")
-    speaking = [one.source for one in token.sources if _says(one, deciding.part, deciding.name, deciding.level)]
+    speaking = [
+        source.source for source in token.sources if _says(source, deciding.part, deciding.name, deciding.level)
+    ]
     rule = f'{deciding.part} "{deciding.name}"' if resource in RESOURCES else deciding.part
     return Reason(allowed, f"{rule} = {deciding.level}, by {' and '.join(speaking)}")
 
 
 def _authorizer(found: ExplainedTokens, sources: Iterable[Source]) -> Authorizer:
-    return Authorizer([parse_rules(one.rules) for one in sources if one.rules], default=found.default)
+    return Authorizer([parse_rules(source.rules) for source in sources if source.rules], default=found.default)
 
 
 def _by_ranges(
     found: ExplainedTokens, sources: Iterable[Source], resource: str, name: str, access: Access
 ) -> list[str]:
     """Return the sources whose ranges of keys allow this, if no other rule does."""
-    rules = {one.source: parse_rules(one.rules) for one in sources if one.rules}
-    others = [msgspec.structs.replace(one, ranges=()) for one in rules.values()]
+    rules = {source.source: parse_rules(source.rules) for source in sources if source.rules}
+    others = [msgspec.structs.replace(parsed, ranges=()) for parsed in rules.values()]
     if Authorizer(others, default=found.default).allows(resource, name, access):
         return []
     return [
@@ -106,14 +108,14 @@ def _says(source: Source, part: str, name: str, level: object) -> bool:
 def losses(found: ExplainedTokens, policy: str, rules: str) -> Iterator[Loss]:
     """Yield what changes for each token that has this policy, if the policy gets these rules."""
     for token in found.tokens:
-        old = [one.rules for one in token.sources if one.policy == policy]
+        old = [source.rules for source in token.sources if source.policy == policy]
         if not old or token.management:
             continue
         sources = [Source(one.source, one.policy, rules) if one.policy == policy else one for one in token.sources]
         before, after = _authorizer(found, token.sources), _authorizer(found, sources)
         for resource, name in _spoken_of([*old, rules]):
             for access in get_args(Access):
-                could, can = (one.allows(resource, name, access) for one in (before, after))
+                could, can = (version.allows(resource, name, access) for version in (before, after))
                 if could != can:
                     on = f" {name.replace(_BENEATH, '*')}" if resource in RESOURCES else ""
                     change = "loses" if could else "gains"
@@ -126,8 +128,8 @@ def _spoken_of(strings: Iterable[str]) -> list[tuple[str, str]]:
     for rules in [parse_rules(text) for text in strings if text]:
         mentioned |= dict.fromkeys((resource, "") for resource in rules.whole)
         mentioned |= dict.fromkeys((resource, name) for resource, names in rules.exact.items() for name in names)
-        mentioned |= dict.fromkeys(("key", bound) for one in rules.ranges for bound in (one.first, one.end) if bound)
+        mentioned |= dict.fromkeys(("key", bound) for span in rules.ranges for bound in (span.first, span.end) if bound)
         mentioned |= dict.fromkeys(
             (resource, name + _BENEATH) for resource, names in rules.prefix.items() for name in names
         )
-    return sorted(mentioned, key=lambda one: (one[0], one[1].removesuffix(_BENEATH)))
+    return sorted(mentioned, key=lambda pair: (pair[0], pair[1].removesuffix(_BENEATH)))

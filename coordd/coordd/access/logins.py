@@ -89,9 +89,9 @@ def check_config(text: str) -> dict[str, Any]:
 
 def _fits(name: str, value: object) -> bool:
     if name in _LISTS:
-        return value is None or (isinstance(value, list) and all(isinstance(one, str) for one in value))
+        return value is None or (isinstance(value, list) and all(isinstance(item, str) for item in value))
     if name in _MAPS:
-        return value is None or (isinstance(value, dict) and all(isinstance(one, str) for one in value.values()))
+        return value is None or (isinstance(value, dict) and all(isinstance(item, str) for item in value.values()))
     return isinstance(value, str) if name in _STRINGS else name in _LEEWAYS and _seconds(value) is not None
 
 
@@ -219,4 +219,4 @@ def _filled(template: str, values: Mapping[str, str]) -> str:
     for name in _VARIABLE.findall(template):
         if not re.fullmatch(r"[A-Za-z0-9_-]{1,128}", values.get(name, "")):
             return ""
-    return _VARIABLE.sub(lambda found: values[found[1]], template)
+    return _VARIABLE.sub(lambda match: values[match[1]], template)

@@ -112,10 +112,10 @@ def add(rows: Rows, command: AddGroup) -> Done:
 def _free_number(members: tuple[Member, ...], taken: set[int]) -> int:
     """Return the lowest group number whose addresses are unused. Several servers may share a host
     and have nearby ports. Raises: Refused."""
-    own = [address for one in members for address in (one.raft_address, one.client_address)]
-    used = {address_of(one, number) for one in own for number in (0, *taken)}
+    own = [address for member in members for address in (member.raft_address, member.client_address)]
+    used = {address_of(address, number) for address in own for number in (0, *taken)}
     for number in range(1, MAX_GROUPS + 1):
-        if number not in taken and used.isdisjoint(address_of(one, number) for one in own):
+        if number not in taken and used.isdisjoint(address_of(address, number) for address in own):
             return number
     raise Refused("conflict", "the ports of servers on one host are too close to each other for another group")
 

@@ -238,7 +238,7 @@ def _service_health(rows: Rows, query: q.ServiceHealth, authorizer: Authorizer, 
     by_node = _checks_on_nodes(rows, query.service, seen, authorizer) if in_bulk else {}
     entries, clock = [], WallClock(rows) if query.times else None
     for row in seen:
-        checks = [one for one in by_node.get(row.node, ()) if one.service_id in ("", row.id)]
+        checks = [check for check in by_node.get(row.node, ()) if check.service_id in ("", row.id)]
         if not by_node:
             checks = rows.checks.select(
                 f"WHERE {OWNER} IN (?, ?) ORDER BY id", (f"{row.node}\0", f"{row.node}\0{row.id}")

@@ -62,7 +62,7 @@ def permissions_of(rows: Rows, token: TokenRow | None) -> Permissions:
     sources = sources_of(rows, token)
     of_policies = {source.policy: source.rules for source in sources if source.policy and source.rules}
     policies = tuple(sorted(of_policies))
-    strings = [of_policies[name] for name in policies] + [one.rules for one in sources if not one.policy]
+    strings = [of_policies[name] for name in policies] + [source.rules for source in sources if not source.policy]
     management = bool(token.management) or is_management(rows, sources)
     return Permissions(management, tuple(strings), default, policies)
 

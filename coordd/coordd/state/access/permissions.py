@@ -324,8 +324,8 @@ def _judged(steps: Iterable[command.Step]) -> Iterator[command.Step]:
                 step = msgspec.structs.replace(step, expect=None)
         if isinstance(change, command.Register):
             owners = {check.service_id for check in change.checks} - {service.id for service in change.services}
-            earlier = [services[change.node, one] for one in sorted(owners) if (change.node, one) in services]
-            services.update({(change.node, one.id): one for one in change.services})
+            earlier = [services[change.node, owner] for owner in sorted(owners) if (change.node, owner) in services]
+            services.update({(change.node, service.id): service for service in change.services})
             if earlier:
                 step = msgspec.structs.replace(
                     step, change=msgspec.structs.replace(change, services=(*change.services, *earlier))
@@ -337,7 +337,7 @@ def _things(change: Command | None) -> Iterator[tuple[str, str, str]]:
     """Yield the services and checks that a step changes: kind, node and id."""
     if isinstance(change, command.Register):
         yield from (("service", change.node, definition.id) for definition in change.services)
-        yield from (("check", change.node, one.id) for one in change.checks)
+        yield from (("check", change.node, check.id) for check in change.checks)
     elif isinstance(change, command.Deregister) and (change.service_id or change.check_id):
         yield "service" if change.service_id else "check", change.node, change.service_id or change.check_id
 

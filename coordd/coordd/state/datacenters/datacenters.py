@@ -210,7 +210,7 @@ def _left_by_last(rows: Rows, name: str) -> frozenset[str]:
         return frozenset()
     bound = set(rows.datacenter_tokens.column("name", ""))
     others = (other for other in map(str, rows.datacenters.column("name", "")) if other != name and other not in bound)
-    return frozenset() if any(not groups.are_together(rows, one) for one in others) else _speakers(rows, name)
+    return frozenset() if any(not groups.are_together(rows, other) for other in others) else _speakers(rows, name)
 
 
 def renew(rows: Rows, command: RenewDatacenter) -> Done:

@@ -139,7 +139,7 @@ def _mark(text: str, numbers: int) -> tuple[int, ...]:
     parts = text.split(" ", numbers)
     if len(parts) < numbers or not all(part.isdecimal() and len(part) < 20 for part in parts[:numbers]):
         raise Refused("invalid", "invalid page cursor: use the one from the previous page")
-    return tuple(min(int(one), _LAST) for one in parts[:numbers])
+    return tuple(min(int(part), _LAST) for part in parts[:numbers])
 
 
 def _events(rows: Rows, query: ListTimeline, maximum: int, authorizer: Authorizer) -> Timeline:
@@ -159,7 +159,7 @@ def _events(rows: Rows, query: ListTimeline, maximum: int, authorizer: Authorize
         matches = []  # rows of its nodes would reveal where it runs
     seen = [row for row in map(TimelineRow._make, matches) if _is_seen(row, authorizer)][: maximum + 1]
     shown = [
-        Happening(one.time, one.entry, one.kind, one.name, one.what, one.node, one.service, one.text) for one in seen
+        Happening(row.time, row.entry, row.kind, row.name, row.what, row.node, row.service, row.text) for row in seen
     ]
     return _page(shown, maximum, lambda at: f"{seen[at].entry} {seen[at].place}", end)
 
@@ -214,7 +214,7 @@ def _holders(rows: Rows, query: ListTimeline, maximum: int, authorizer: Authoriz
         end = f"{time} {token} {place + bool(before)} ", time
         looked = before or looked
     may_see = cache(lambda kind, name: name.startswith(prefix) and authorizer.allows(kind, name, "read"))
-    seen = [one for one in looked if may_see("key" if one[2] > 1 else "lock", one[3])][: maximum + 1]
+    seen = [row for row in looked if may_see("key" if row[2] > 1 else "lock", row[3])][: maximum + 1]
     shown = [
         Happening(time, token, "key" if place > 1 else "lock", name, what, text=reason or described(user, session))
         for time, token, place, name, what, user, session, reason in seen

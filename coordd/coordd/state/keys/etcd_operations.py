@@ -310,7 +310,7 @@ def _is_locked(rows: Rows, row: KvRow | None) -> bool:
 
 def _run(rows: Rows, step: _Step, room: Room) -> OperationResult:
     if type(step) is _Taken:
-        return Chosen(step.succeeded, tuple(_run(rows, one, room) for one in step.operations))
+        return Chosen(step.succeeded, tuple(_run(rows, nested, room) for nested in step.operations))
     if type(step) is ReadRange:
         return read_range(rows, step, room)
     return _put(rows, step) if type(step) is Put else _delete(rows, step)

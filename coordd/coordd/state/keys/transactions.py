@@ -88,9 +88,9 @@ def visible(result: Transacted, authorizer: Authorizer) -> Transacted:
     return msgspec.structs.replace(
         result,
         keys=tuple(item for item in result.keys if authorizer.allows("key", item[1].key, "read")),
-        nodes=tuple(one for one in result.nodes if authorizer.sees(one[1].node)),
-        services=tuple(one for one in result.services if authorizer.sees(one[1].node, one[1].service.name)),
-        checks=tuple(one for one in result.checks if authorizer.sees(one[1].node, one[1].service_name)),
+        nodes=tuple(item for item in result.nodes if authorizer.sees(item[1].node)),
+        services=tuple(item for item in result.services if authorizer.sees(item[1].node, item[1].service.name)),
+        checks=tuple(item for item in result.checks if authorizer.sees(item[1].node, item[1].service_name)),
     )
 
 

@@ -82,7 +82,7 @@ class _Look:
         before = self._rows.lock_waiters.column(
             "session", "WHERE name = ? AND sequence < ? ORDER BY sequence DESC LIMIT 1", (wanted.name, sequence)
         )
-        return holders + [str(one) for one in before]
+        return holders + [str(ahead) for ahead in before]
 
     def _present(self, name: str) -> list[LockGrantRow]:
         if name not in self._holders:

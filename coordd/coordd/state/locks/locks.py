@@ -91,7 +91,7 @@ def _take(rows: Rows, command: AcquireLocks, user: str) -> AcquiredLocks:
     _check_possible(rows, command)
     for entry in wanted:
         _settle_one(rows, entry.name)  # it may have just become free
-    held = [lock_holders.held(rows, one.name, session) for one in wanted]
+    held = [lock_holders.held(rows, entry.name, session) for entry in wanted]
     if len(wanted) == 1 and held[0] is not None and not _is_as_held(held[0], wanted[0]):
         return _change(rows, command, held[0], user)
     tokens = tuple(row.token for one, row in zip(wanted, held, strict=True) if row and _is_as_held(row, one))
@@ -104,10 +104,10 @@ def _take(rows: Rows, command: AcquireLocks, user: str) -> AcquiredLocks:
     request = lock_waits.request_of(rows, session, wanted)
     if request is not None and set(wanted_by(request)) != set(wanted):
         raise Refused("conflict", "this session waits to hold these locks in another way: release them first")
-    if request is None and all(lock_waits.is_open(rows, one) for one in wanted):
+    if request is None and all(lock_waits.is_open(rows, entry) for entry in wanted):
         if rows.locks.count + rows.lock_waiters.count + len(wanted) > rows.limits.held_by_one_session:
             _check_held(rows, session, len(wanted))  # otherwise even the total is within the limit
-        return _granted(rows, session, tuple(_grant(rows, one, session, user) for one in wanted))
+        return _granted(rows, session, tuple(_grant(rows, entry, session, user) for entry in wanted))
     return _wait(rows, command, request, LockRequestRow(rows.index, session, to_json(wanted), user, rows.now))
 
 

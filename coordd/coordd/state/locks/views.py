@@ -49,8 +49,8 @@ def lock(rows: Rows, row: LockRow, past: bool, clock: WallClock) -> LockInfo:
         tuple(_waiter(rows, entry, clock) for entry in waiters),
         row.delayed_until,
         lock_waits.places(rows, row.name) or 0,
-        tuple(_holder(one, clock) for one in holders),
-        tuple(_past(one, clock) for one in lock_holders.past(rows, row.name)) if past else (),
+        tuple(_holder(grant, clock) for grant in holders),
+        tuple(_past(grant, clock) for grant in lock_holders.past(rows, row.name)) if past else (),
     )
 
 
@@ -78,9 +78,9 @@ def of_session(rows: Rows, query: ListSessionLocks, authorizer: Authorizer, acce
         place = lock_waits.position(rows, (wanted,), entry.sequence)
         waiting.append(SessionLock(entry.name, 0, wanted.shared, wanted.places, place))
     return SessionLocks(
-        tuple(SessionLock(one.name, one.token, bool(one.shared), one.places) for one in held if may_see(one.name)),
-        tuple(one for one in waiting if may_see(one.name)),
-        tuple(one for one in lost(rows, session) if may_see(one.name)),
+        tuple(SessionLock(row.name, row.token, bool(row.shared), row.places) for row in held if may_see(row.name)),
+        tuple(entry for entry in waiting if may_see(entry.name)),
+        tuple(entry for entry in lost(rows, session) if may_see(entry.name)),
     )
 
 

@@ -52,7 +52,7 @@ def request_of(rows: Rows, session: str, wanted: tuple[WantedLock, ...]) -> Lock
     if not waiters:
         return None
     known = request(rows, waiters[0])
-    if {one.name for one in wanted_by(known)} != {one.name for one in wanted}:
+    if {lock.name for lock in wanted_by(known)} != {lock.name for lock in wanted}:
         raise Refused("conflict", "this session waits for some of these locks by another request: release them first")
     return known
 
@@ -121,7 +121,7 @@ def obstacle(rows: Rows, wanted: tuple[WantedLock, ...], session: str) -> tuple[
     """Return the first of these locks that can't be granted immediately, and another session that
     holds it."""
     name = next(entry.name for entry in wanted if not is_open(rows, entry, session))
-    others = (one.session for one in lock_holders.present(rows, name) if one.session != session)
+    others = (holder.session for holder in lock_holders.present(rows, name) if holder.session != session)
     return name, next(others, "")
 
 

@@ -53,7 +53,7 @@ def _registration(rows: Rows, command: c.Register) -> c.Register:
     """Return the registration with stored ids. A check may belong to a service of the same command."""
     node = command.node
     services = {part.id: _known(rows.services, node, part.id) for part in command.services}
-    checks = {one.id: _known(rows.checks, node, one.id) for one in command.checks}
+    checks = {check.id: _known(rows.checks, node, check.id) for check in command.checks}
     beside = {fold(known): known for known in services.values()}
     owners = {
         one.service_id: beside.get(fold(one.service_id)) or _known(rows.services, node, one.service_id)
@@ -69,7 +69,7 @@ def _registration(rows: Rows, command: c.Register) -> c.Register:
             replace(one, id={"service": services, "check": checks}.get(one.thing, {}).get(one.id, one.id))
             for one in command.later_fields
         ),
-        checks=tuple(replace(one, id=checks[one.id], service_id=owners[one.service_id]) for one in command.checks),
+        checks=tuple(replace(part, id=checks[part.id], service_id=owners[part.service_id]) for part in command.checks),
         check_details=_renamed(command.check_details, checks),
     )
 

@@ -296,7 +296,7 @@ def outgrows_removal(rows: Rows, command: Register | CreateSession) -> bool:
     new = 1
     if isinstance(command, Register):
         new = sum(rows.services.get(command.node, part.id) is None for part in command.services)
-        new += sum(rows.checks.get(command.node, one.id) is None for one in command.checks)
+        new += sum(rows.checks.get(command.node, part.id) is None for part in command.checks)
     return new > 0 and _parts_on(rows, command.node) + new > limit
 
 

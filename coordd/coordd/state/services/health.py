@@ -56,7 +56,7 @@ def put_checks(
     fields: extension_fields.Values = extension_fields.NONE,
 ) -> bool:
     """Create or replace checks of a node. Returns whether any changed. One call for all is cheaper."""
-    definitions = {one.id: one.definition for one in details}
+    definitions = {entry.id: entry.definition for entry in details}
     changed: list[CheckRow] = []
     critical = set()
     for check in checks:
@@ -233,8 +233,10 @@ def _bad_services(
     for name, folded in sorted((name, folded) for folded, spellings in names.items() for name in spellings):
         of_service = instances[folded]
         if any(of_service):
-            reason = _reason(one for of in of_service for one in of)
-            yield trouble_of(name, list(map(_status, of_service)), reason, [clock(_since(one)) for one in of_service])
+            reason = _reason(check for of in of_service for check in of)
+            yield trouble_of(
+                name, list(map(_status, of_service)), reason, [clock(_since(checks)) for checks in of_service]
+            )
 
 
 def _status(checks: Iterable[_Check]) -> str:

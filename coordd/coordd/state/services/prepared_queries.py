@@ -198,12 +198,14 @@ def delete_of_session(rows: Rows, session: str) -> None:
 
 def listed(rows: Rows, query: ListPreparedQueries, authorizer: Authorizer, accessor: str) -> PreparedQueries:
     if query.id:
-        found = rows.prepared_queries.select("WHERE id = ?", (query.id,))
+        matches = rows.prepared_queries.select("WHERE id = ?", (query.id,))
     else:
         readable = visible.where(authorizer, "query", "prepared_queries", "name", "id")
         ruled = "" if authorizer.unrestricted else " AND (name <> '' OR template)"
-        found = rows.prepared_queries.select(f"WHERE {readable.text}{ruled} ORDER BY create_index, id", readable.values)
-    return PreparedQueries(tuple(shown(row) for row in found if may(authorizer, row, "read", by_id=query.id)))
+        matches = rows.prepared_queries.select(
+            f"WHERE {readable.text}{ruled} ORDER BY create_index, id", readable.values
+        )
+    return PreparedQueries(tuple(shown(row) for row in matches if may(authorizer, row, "read", by_id=query.id)))
 
 
 def find(rows: Rows, name: str, authorizer: Authorizer) -> tuple[PreparedQueryInfo, ...]:
