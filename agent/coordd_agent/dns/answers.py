@@ -76,7 +76,7 @@ class Resolution:
         self.qtype, self.owner = self.question.qtype, self.question.owner
         self.lookup = self._parse(self.question.name, self.qtype)
         self.domain = self.settings.domains[0] if isinstance(self.lookup, Outside) else self.lookup.domain
-        """The domain of the name, in lower case; `ending` has it as the client wrote it."""
+        """The name's domain in lower case. `suffix` is its encoded form, in the client's case."""
         self.datacenter = self.settings.datacenter
         self.zone = make.domain_name(self.domain) or b"\0"
         self.ending = self.zone if isinstance(self.lookup, ReverseLookup) else self.owner[-len(self.zone) :]
@@ -105,8 +105,8 @@ class Resolution:
             records, glue = self._name_servers()
             return DnsAnswer(records=[Record(self._soa())], authority=records, additional=glue)
         if self.qtype == NS and len(self.owner) > len(self.zone):
-            # Resolvers that ask label by label (QNAME minimisation) take the zone's own records here
-            # for an error.
+            # Resolvers that use QNAME minimisation would treat the zone's NS records as an error
+            # here.
             return DnsAnswer(authority=[self._soa()])
         if self.qtype == NS:
             records, glue = self._name_servers()
@@ -130,17 +130,17 @@ class Resolution:
         if instances is None:
             return DnsAnswer(SERVFAIL)
         if not instances:
-            longer = has_longer_tag(self.views.service(lookup.service, lookup.mesh) or (), lookup.tag)
-            return self._no_records_here() if lookup.tag and longer else self._no_such_name()
+            has_subdomains = has_longer_tag(self.views.service(lookup.service, lookup.mesh) or (), lookup.tag)
+            return self._no_records_here() if lookup.tag and has_subdomains else self._no_such_name()
         return self._of_instances(instances, self.settings.service_ttl_of(lookup.service))
 
     def _prepared(self, lookup: QueryLookup) -> DnsAnswer:
-        chosen = self._chosen(lookup)
-        if chosen is None:
+        selection = self._chosen(lookup)
+        if selection is None:
             return DnsAnswer(SERVFAIL)
-        if not chosen.instances:
+        if not selection.instances:
             return self._no_such_name()
-        answer = self._of_instances(chosen.instances, chosen.ttl)
+        answer = self._of_instances(selection.instances, selection.ttl)
         answer.local_subnet = True
         return answer
 
@@ -151,14 +151,14 @@ class Resolution:
             return self.here.node if near == "_agent" else near
         edns = self.question.edns
         if edns and edns.subnet:  # a forwarding resolver has sent its client's subnet
-            asker = _first_address(edns.subnet)
+            client_ip = _first_address(edns.subnet)
         else:
-            asker = make.numeric_address(self.client or "127.0.0.1")
+            client_ip = make.numeric_address(self.client or "127.0.0.1")
             self.views.lasting &= not self.client
-            if asker.is_loopback:
+            if client_ip.is_loopback:
                 return self.here.node
         nodes = self.views.nodes() or ()
-        return next((node.name for node in nodes if make.ip_of(node.address) == asker), "")
+        return next((node.name for node in nodes if make.ip_of(node.address) == client_ip), "")
 
     def _of_instances(self, instances: list[Instance], ttl: int) -> DnsAnswer:
         if self.qtype == SRV:
@@ -177,13 +177,13 @@ class Resolution:
         if not node:
             return self._no_such_name()
         ttl = self.settings.node_ttl_s
-        text = list(make.txt_records(self.owner, node[0].meta, ttl))
+        txt_records = list(make.txt_records(self.owner, node[0].meta, ttl))
         if self.qtype == TXT:
-            return DnsAnswer(records=[Record(rr) for rr in text])
+            return DnsAnswer(records=[Record(rr) for rr in txt_records])
         records = self._node_address(self.owner, node[0], self.qtype, ttl, depth=0)
         if self.qtype == ANY:
-            return DnsAnswer(records=records + [Record(rr) for rr in text])
-        return DnsAnswer(records=records, additional=text if self.settings.node_meta_txt else [])
+            return DnsAnswer(records=records + [Record(rr) for rr in txt_records])
+        return DnsAnswer(records=records, additional=txt_records if self.settings.node_meta_txt else [])
 
     def _address(self, lookup: AddressLookup) -> DnsAnswer:
         if lookup.address is None:
@@ -199,8 +199,10 @@ class Resolution:
         nodes = self.views.nodes()
         if nodes is None:
             return DnsAnswer(SERVFAIL)
-        known = (*nodes, *(server.node for server in self.views.servers()))
-        target = next((self._node_name(node) for node in known if make.ip_of(node.address) == lookup.address), None)
+        candidates = (*nodes, *(server.node for server in self.views.servers()))
+        target = next(
+            (self._node_name(node) for node in candidates if make.ip_of(node.address) == lookup.address), None
+        )
         if target is None:
             services = self.views.at(str(lookup.address))
             if services is None:
@@ -224,11 +226,11 @@ class Resolution:
             return self._no_such_name()
         return DnsAnswer(authority=[self._soa()])
 
-    # --- what the views say -------------------------------------------------------------------------------------------
+    # --- --- catalog lookups ----------------------------------------------------------------------------------------------
 
     @property
     def _wan(self) -> bool:
-        """Return whether to use WAN addresses, which is always so for a remote datacenter."""
+        """Whether to use WAN addresses. A remote datacenter always uses them."""
         return self.settings.wan_addresses or bool(self.views.datacenter)
 
     def _look_at(self, datacenter: str) -> None:
@@ -238,12 +240,12 @@ class Resolution:
 
     def _instances(self, lookup: ServiceLookup) -> list[Instance] | None:
         """Return the usable instances of a service in random order, or None if the view is missing."""
-        known = self.views.service(lookup.service, lookup.mesh)
-        if known is None:
+        registered = self.views.service(lookup.service, lookup.mesh)
+        if registered is None:
             return None
-        chosen = [instance for instance, reason in select(known, lookup.tag, self.settings) if not reason]
+        chosen = [instance for instance, reason in select(registered, lookup.tag, self.settings) if not reason]
         if not chosen and not lookup.datacenter:
-            for target in dict.fromkeys(target for instance in known for target in instance.failover):
+            for target in dict.fromkeys(target for instance in registered for target in instance.failover):
                 instances = self._backup(lookup, target)
                 if instances is None or instances:
                     return instances
@@ -251,16 +253,15 @@ class Resolution:
         return self._in_order(chosen)
 
     def _backup(self, lookup: ServiceLookup, place: str) -> list[Instance] | None:
-        """Return the instances of one of a service's failover targets, or None if a view is
-        missing."""
+        """Return the instances of one of a service's failover targets, or None if a view is missing."""
         names, _, datacenter = place.lower().rpartition("@")
         tag, _, service = names.rpartition(".")
         if datacenter not in (self.views.datacenters() or ()):
             return None if self.views.missing else []
         self._look_at(datacenter)
         tag = tag or ("" if service else lookup.tag)
-        there = lookup._replace(service=service or lookup.service, tag=tag, datacenter=datacenter)
-        instances = self._instances(there)
+        target_lookup = lookup._replace(service=service or lookup.service, tag=tag, datacenter=datacenter)
+        instances = self._instances(target_lookup)
         return instances if instances or self.views.missing else []
 
     def _chosen(self, lookup: QueryLookup) -> _Chosen | None:
@@ -285,11 +286,13 @@ class Resolution:
         return _Chosen(instances, self.settings.service_ttl_of(query.service.lower()) if ttl is None else ttl)
 
     def _fail_over(self, found: PreparedQueryInfo, home: str) -> list[Instance] | None:
-        """Return the instances of the first datacenter that has any, and switch to its catalog.
-        Unreachable datacenters are skipped. `home` is the query's datacenter, "" for the local one.
-        Return None if a view is missing."""
-        joined, own = self.views.datacenters() or (), self.settings.datacenter
-        names = (own, *(name for name in joined if name != home)) if home else joined
+        """Return the usable instances of the first failover datacenter that has any, or None if a view is missing.
+
+        Switches to that datacenter's catalog, and skips unreachable datacenters. `origin` is the
+        datacenter that defines the query, or "" for the local one.
+        """
+        joined, local = self.views.datacenters() or (), self.settings.datacenter
+        names = (local, *(name for name in joined if name != home)) if home else joined
         for name in failover_order(found.query, names):
             self._look_at(name if name in joined else "")
             verdicts = self.views.judged(found, home)
@@ -305,8 +308,10 @@ class Resolution:
         return in_order(instances, self.settings, self.here, self.rng)
 
     def _find_node(self, name: str) -> tuple[NodeView, ...] | None:
-        """Return the node with this name or id, or else the server with this name. NS records point
-        to servers, which need not have an agent and therefore no node."""
+        """Return the node with this name or id, or else the server with this name.
+
+        NS records point to servers, and a server that runs no agent has no node in the catalog.
+        """
         node = self.views.node(name)
         if not node and is_part_of_id(name):
             listed = self.views.nodes(name if is_id(name) else "") or ()
@@ -332,8 +337,8 @@ class Resolution:
             if ip is not None:
                 additional = [make.address_record(target, ip, ttl)]
             else:
-                _, *known = self._alias(target, address, ttl, depth=0)
-                additional = [rr for rr in known if rr.type != TXT]
+                _, *target_records = self._alias(target, address, ttl, depth=0)
+                additional = [rr for rr in target_records if rr.type != TXT]
             node_name = self._node_name(instance.node)
             if self.settings.node_meta_txt and node_name is not None:
                 additional += make.txt_records(node_name, instance.node.meta, ttl)
@@ -344,32 +349,33 @@ class Resolution:
         return records
 
     def _srv_target(self, one: Instance) -> tuple[Name | None, str]:
-        """Return the target name of an SRV record, and the address or host name that it resolves
-        to."""
+        """Return the target name of an SRV record, and the address or host name that it resolves to."""
         wan = self._wan
-        own = self._own_address(self.owner, one, SRV)
-        address = own or node_address(one.node, SRV, wan)
+        own_address = self._own_address(self.owner, one, SRV)
+        address = own_address or node_address(one.node, SRV, wan)
         ip = make.ip_of(address)
         if ip is None:
             return make.host_name(address), address
         # The node's name resolves to its main address, so it can't be the target if a tagged address is meant.
-        target = self._node_name(one.node) if not own and address == one.node.address else None
+        target = self._node_name(one.node) if not own_address and address == one.node.address else None
         if target is None:
             target = self._name_here(f"{ip.packed.hex()}.addr")
         return target, address
 
     def _own_address(self, owner: Name, one: Instance, qtype: int) -> str:
-        """Return the instance's own address, or "" to use that of its node. The node's address is
-        also used if the instance's address is the very name that was asked for."""
+        """Return the instance's own address, or "" to use the node's address.
+
+        The node's IP address is also used if the instance's address is the queried name, which would be a CNAME loop.
+        """
         wan = self._wan
         address = service_address(one, qtype, wan)
-        leads_to_itself = make.ip_of(address) is None and make.domain_name(address) == owner
-        return "" if leads_to_itself and make.ip_of(node_address(one.node, qtype, wan)) else address
+        is_cname_loop = make.ip_of(address) is None and make.domain_name(address) == owner
+        return "" if is_cname_loop and make.ip_of(node_address(one.node, qtype, wan)) else address
 
     def _address_records(
         self, owner: Name, instances: list[Instance], qtype: int, ttl: int, depth: int
     ) -> list[Record]:
-        """Return a record for each address of the family asked for, or else the first host name."""
+        """Return a record for each address of the requested family, or else a CNAME for the first host name."""
         records: dict[bytes, Record] = {}
         hosts: list[tuple[str, Instance]] = []
         wan = self._wan
@@ -404,7 +410,8 @@ class Resolution:
         lookup = self._parse_text(host)
         if isinstance(lookup, Outside):
             return [*chain, *self.views.host(target, AAAA if self.qtype == AAAA else A)]
-        # Consul adds addresses of any family. Prefer those that were asked for, if there are any.
+        # Consul adds addresses of any family. Prefer the requested family if the target has such
+        # addresses.
         if self.qtype in (A, AAAA):
             wanted = self._behind(target, lookup, self.qtype, ttl, depth + 1)
             if any(rr.type == self.qtype for rr in wanted):
@@ -413,7 +420,7 @@ class Resolution:
 
     def _behind(self, name: Name, lookup: Lookup, qtype: int, ttl: int, depth: int) -> list[ResourceRecord]:
         """Return the addresses of a CNAME target in our own domains."""
-        before = self.views.datacenter
+        previous_datacenter = self.views.datacenter
         if isinstance(lookup, ServiceLookup | QueryLookup | NodeLookup):
             if lookup.datacenter and lookup.datacenter not in (self.views.datacenters() or ()):
                 return []
@@ -421,7 +428,7 @@ class Resolution:
         try:
             return self._known_behind(name, lookup, qtype, ttl, depth)
         finally:
-            self._look_at(before)
+            self._look_at(previous_datacenter)
 
     def _known_behind(self, name: Name, lookup: Lookup, qtype: int, ttl: int, depth: int) -> list[ResourceRecord]:
         instances: list[Instance] = []
@@ -435,13 +442,15 @@ class Resolution:
             return [make.address_record(name, lookup.address, ttl)]
         if isinstance(lookup, NodeLookup) and (node := self._find_node(lookup.node)):
             addresses = [record.rr for record in self._node_address(name, node[0], qtype, ttl, depth)]
-            text = make.txt_records(name, node[0].meta, ttl) if addresses and self.settings.node_meta_txt else ()
-            return [*addresses, *text]
+            txt_records = make.txt_records(name, node[0].meta, ttl) if addresses and self.settings.node_meta_txt else ()
+            return [*addresses, *txt_records]
         return []
 
     def _name_servers(self) -> tuple[list[ResourceRecord], list[ResourceRecord]]:
-        """Return the NS records of up to three servers, and their addresses. As with Consul, these
-        are servers of this datacenter, whichever the name belongs to."""
+        """Return NS and glue records for up to three servers.
+
+        As in Consul, the servers are always local, even if the name is in a remote datacenter.
+        """
         self._look_at("")
         servers = [server.node for server in self.views.servers()]
         self.rng.shuffle(servers)
@@ -461,7 +470,7 @@ class Resolution:
     # --- names --------------------------------------------------------------------------------------------------------
 
     def _name_here(self, begin: str) -> Name | None:
-        """Return a name in this datacenter, or None if DNS can't represent it."""
+        """Append the current datacenter and domain to `prefix`. Return None if DNS can't represent the result."""
         name = make.domain_name(f"{begin}.{self.datacenter}")
         return None if name is None or len(name) + len(self.ending) - 1 > make.MAX_NAME else name[:-1] + self.ending
 

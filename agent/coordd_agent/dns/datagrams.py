@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 BATCH = 64
-"""The limit leaves the event loop time for other work during a flood."""
+"""Maximum datagrams per batch, so that a flood does not starve the event loop."""
 MAX_BYTES = 4_096
 """Longer datagrams are truncated and then fail to parse. No real query is nearly as long."""
 ID = 2
@@ -69,9 +69,9 @@ class Datagrams:
         return str(sender.address[0]).partition("%")[0]
 
     def answer(self, replies: Sequence[bytes]) -> int:
-        """Answer the batch, and return how many responses the kernel refused.
+        """Send the batch's responses, and return how many the kernel refused.
 
-        `replies` has each response without its id, or b"" to send none.
+        `replies` holds one response per slot, without its id, or b"" to send nothing.
         """
         dropped = 0
         for (packet, control, _, address), reply in zip(self._batch, replies, strict=False):

@@ -38,7 +38,7 @@ class ServiceLookup(NamedTuple):
     """Whether to return the instances that represent the service in a service mesh: its proxies, or
     the service itself if it needs none."""
     datacenter: str = ""
-    """Another datacenter, or "" for the agent's own."""
+    """A remote datacenter, or "" for the local one."""
 
 
 class NodeLookup(NamedTuple):
@@ -67,7 +67,7 @@ class ReverseLookup(NamedTuple):
 
 
 class InnerName(NamedTuple):
-    """A name without records of its own, such as `service.coord`, with names below it (RFC 8020)."""
+    """An empty non-terminal (RFC 8020), such as `service.coord`: it has subdomains but no records."""
 
     domain: str
 
@@ -93,11 +93,11 @@ def split_name(domain: str) -> tuple[str, ...]:
 
 
 def parse(name: Sequence[bytes], qtype: int, domains: Sequence[str], datacenter: str) -> Lookup:
-    """`domains` begins with the primary domain, and has no trailing dots."""
+    """Parse a name's labels into a lookup. `domains` lists the primary domain first, without trailing dots."""
     try:
         labels = tuple(label.decode("ascii").lower() for label in name)
     except UnicodeDecodeError:
-        # Nothing registered has such a name, but its domain decides how the question is answered.
+        # No registered name is non-ASCII, but the domain still determines the response.
         labels = tuple(label.decode("latin-1").lower() for label in name)
     if labels[-1:] == ("arpa",):
         return ReverseLookup(_reverse_address(labels), domains[0])
@@ -109,7 +109,7 @@ def parse(name: Sequence[bytes], qtype: int, domains: Sequence[str], datacenter:
 
 @lru_cache(maxsize=4)
 def names_of_node(node: str, node_id: str, address: str, domains: tuple[str, ...], datacenter: str) -> frozenset[str]:
-    """Return all names, in lower case, that always lead to this node. Those of services may lead to any host."""
+    """Return the lower-case names that always resolve to this node. Service names may resolve to any host."""
     prefixes = [f"{name.lower()}.node" for name in (node, node_id) if name]
     with suppress(ValueError):
         prefixes.append(f"{ipaddress.ip_address(address).packed.hex()}.addr")
@@ -128,12 +128,12 @@ def _inside(labels: tuple[str, ...], qtype: int, domain: str, datacenter: str) -
         return Unknown(domain)
     if labels in ((), (datacenter,), ("dc",), (datacenter, "dc")):
         return InnerName(domain)
-    for at in range(len(labels) - 1, -1, -1):
-        if labels[at] in _KINDS:
-            return _of_kind(labels[at], labels[:at], labels[at + 1 :], domain, datacenter)
-        if qtype == SRV and labels[at].startswith("_") and at:
+    for index in range(len(labels) - 1, -1, -1):
+        if labels[index] in _KINDS:
+            return _of_kind(labels[index], labels[:index], labels[index + 1 :], domain, datacenter)
+        if qtype == SRV and labels[index].startswith("_") and index:
             # SRV questions may omit the keyword: `_web._tcp.coord`.
-            return _of_kind("service", labels[: at + 1], labels[at + 1 :], domain, datacenter)
+            return _of_kind("service", labels[: index + 1], labels[index + 1 :], domain, datacenter)
     return Unknown(domain)
 
 
@@ -142,21 +142,23 @@ def _of_kind(kind: str, left: tuple[str, ...], right: tuple[str, ...], domain: s
         return Unknown(domain)
     if kind == "addr" and left:
         return _address(left, domain)
-    there = _datacenter(right)
-    if there == datacenter:
-        there = ""
-    if kind == "node" and left and there is not None:
-        return NodeLookup(".".join(left), domain, there)
-    if there is None or (kind == "query" and len(right) > 1):
+    remote = _datacenter(right)
+    if remote == datacenter:
+        remote = ""
+    if kind == "node" and left and remote is not None:
+        return NodeLookup(".".join(left), domain, remote)
+    if remote is None or (kind == "query" and len(right) > 1):
         return Unknown(domain)
     if not left or (kind in ("service", "query") and left == ("_tcp",)):
-        return InnerName(domain) if not there else Unknown(domain)
-    return _service(kind, left, domain)._replace(datacenter=there)
+        return InnerName(domain) if not remote else Unknown(domain)
+    return _service(kind, left, domain)._replace(datacenter=remote)
 
 
 def _datacenter(right: tuple[str, ...]) -> str | None:
-    """Return the datacenter in the labels after the keyword: "" for none, or DC for `DC` and
-    `DC.dc`. Returns None for anything else, which must not be ignored."""
+    """Parse the labels after the keyword: return DC for `DC` or `DC.dc`, and "" for no labels.
+
+    Return None for anything else. The caller must not ignore such labels.
+    """
     if len(right) == 2 and right[1] == "dc":
         return right[0]
     if len(right) <= 1:
@@ -173,7 +175,8 @@ def _service(kind: str, left: tuple[str, ...], domain: str) -> ServiceLookup | Q
     if len(left) == 2 and left[0].startswith("_") and left[1].startswith("_"):
         tag = left[1][1:]
         return ServiceLookup(left[0][1:], "" if tag == "tcp" else tag, domain)
-    # All labels before the service's name are one tag. Tags may contain dots, names of services can't.
+    # All labels before the service name form one tag. Tags may contain dots, but service names
+    # can't.
     return ServiceLookup(left[-1], ".".join(left[:-1]), domain)
 
 

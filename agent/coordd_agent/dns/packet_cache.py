@@ -18,9 +18,9 @@ from coordd_agent.cluster.remote import AnyQuery
 VARIANTS = 8
 NOTHING = (b"",) * VARIANTS
 _MAX_DRAWN_AT_ONCE = 1_500
-"""For longer answers, each query builds only one variant, because building is slow."""
+"""Largest response whose variants are all built at once. Larger ones are slow to build, so each query adds one."""
 _MAX_KEY_BYTES = 300
-"""Longest question whose answer is stored. No ordinary question is longer."""
+"""Longest cacheable query. Ordinary queries are shorter."""
 
 
 class _Entry:
@@ -29,29 +29,33 @@ class _Entry:
     def __init__(self) -> None:
         self.queries: frozenset[AnyQuery] = frozenset()
         self.variants: tuple[bytes, ...] = ()
-        """The newest last, used once there are `VARIANTS` of them. Equal ones are the same object."""
+        """Encoded responses, newest last, served once there are `VARIANTS` of them. Duplicates share one object."""
         self.varies = False
         self.size = 0
 
     def add(self, message: bytes, draw: Callable[[], bytes] | None) -> None:
-        """Add a variant. `draw` is explained at `PackedAnswers.put`."""
+        """Add a variant. See `PacketCache.put` for `build_variant`."""
         variants = [*self.variants, message][-VARIANTS:]
         if draw is None:
             variants = [message] * VARIANTS
         elif len(variants) > 1 and len(message) <= _MAX_DRAWN_AT_ONCE:
-            # The question has come for the second time. Building the other variants is cheap now, because the data is
-            # still in the CPU cache.
+            # This is a repeated query. Building the other variants is cheap now, because the data
+            # is still in the CPU cache.
             variants += [draw() for _ in range(VARIANTS - len(variants))]
-        different: dict[bytes, bytes] = {}
-        # Made from a list, because a tuple made from a generator is reallocated while it grows, and is then slower to read.
-        self.variants = tuple([different.setdefault(variant, variant) for variant in variants])
+        unique: dict[bytes, bytes] = {}
+        # Use a list: a tuple built from a generator is reallocated as it grows, and is then slower
+        # to read.
+        self.variants = tuple([unique.setdefault(variant, variant) for variant in variants])
         self.varies = draw is not None
-        self.size = sum(map(len, different))
+        self.size = sum(map(len, unique))
 
 
 class PackedAnswers:
-    """Cached responses for one transport. Everything in `ready` is also in its entry, and
-    `_made_from` has each question under each of its queries."""
+    """Cached responses for one transport.
+
+    Invariants: `ready` is a subset of `_entries`, and `_keys_by_query` lists each key under every
+    catalog query that its response depends on.
+    """
 
     def __init__(self, max_entries: int, max_bytes: int) -> None:
         self.ready: dict[bytes, tuple[bytes, ...]] = {}
@@ -59,7 +63,7 @@ class PackedAnswers:
         self._entries: dict[bytes, _Entry] = {}
         self._made_from: dict[AnyQuery, set[bytes]] = {}
         self._seen_once: set[int] = set()
-        """Hashes of questions for names that don't exist, after the first time."""
+        """Hashes of NXDOMAIN questions that were seen once and are not cached yet."""
         self._max_entries = max_entries
         self._max_bytes = max_bytes
 
@@ -71,9 +75,11 @@ class PackedAnswers:
         draw: Callable[[], bytes] | None = None,
         absent: bool = False,
     ) -> None:
-        """Store `message` as an answer to the question `key`, made from the views of `queries`.
-        `draw` builds another variant, if there are others. `absent` says that the name does not
-        exist."""
+        """Cache `message` as a response to the question `key`. The response depends on the views of `queries`.
+
+        `build_variant` builds another variant, or is None if the response never varies. `negative`
+        marks an NXDOMAIN response.
+        """
         if not key or len(key) > _MAX_KEY_BYTES or len(key) + len(message) > self._max_bytes:
             return
         entry = self._entries.get(key)
@@ -90,7 +96,7 @@ class PackedAnswers:
         self._make_room()
 
     def take(self, key: bytes) -> tuple[bytes, ...]:
-        """Return the variants of an answer and make them `ready`, or return `NOTHING`."""
+        """Return a response's variants and add them to `ready`, or return `MISS`."""
         entry = self._entries.get(key)
         if entry is None or len(entry.variants) < VARIANTS:
             return NOTHING
@@ -102,7 +108,7 @@ class PackedAnswers:
         return key in self.ready and self._entries[key].varies
 
     def take_used(self) -> set[AnyQuery]:
-        """Return the queries behind all answers that were ready since the last call."""
+        """Return the catalog queries that the responses in `ready` depend on, and clear `ready`."""
         used = {query for key in self.ready for query in self._entries[key].queries}
         self.ready.clear()
         return used
@@ -120,13 +126,13 @@ class PackedAnswers:
         return len(self._entries)
 
     def _is_first(self, key: bytes) -> bool:
-        mark = hash(key)
-        if mark in self._seen_once:
-            self._seen_once.remove(mark)
+        key_hash = hash(key)
+        if key_hash in self._seen_once:
+            self._seen_once.remove(key_hash)
             return False
         if len(self._seen_once) >= self._max_entries:
             self._seen_once.clear()
-        self._seen_once.add(mark)
+        self._seen_once.add(key_hash)
         return True
 
     def _link(self, key: bytes, entry: _Entry, queries: frozenset[AnyQuery]) -> None:

@@ -1,14 +1,14 @@
-"""Encodes an answer as a DNS message that fits the client's limit.
+"""Encodes an answer as a DNS message that fits the client's size limit.
 
-`pack` leaves out the id, so that the message can be sent to several clients. If the answer is too
-large, parts are left out in this order:
+`pack` omits the id, so that the message can be sent to several clients. If the answer is too large,
+parts are dropped in this order:
 
 1. the authority section
-2. additional records that belong to no record of the answer
+2. additional records that belong to no answer record
 3. additional records other than the address of a target
-4. records of the answer, from the end
+4. answer records, from the end
 
-The time that this takes grows linearly with the size of the answer.
+Encoding takes linear time in the size of the answer.
 """
 
 import enum
@@ -48,11 +48,11 @@ class Transport(enum.Enum):
     TCP = "tcp"
     UDP = "udp"
     LOOPBACK = "loopback"
-    """UDP from this host itself, where large datagrams are not lost."""
+    """UDP over loopback, where large datagrams are not lost."""
 
 
 class Record(msgspec.Struct):
-    """A record of the answer section, and the additional records that are left out with it."""
+    """An answer record, and the additional records that are dropped together with it."""
 
     rr: ResourceRecord
     additional: tuple[ResourceRecord, ...] = ()
@@ -63,8 +63,7 @@ class DnsAnswer(msgspec.Struct):
     rcode: int = NOERROR
     authoritative: bool = True
     elsewhere: bool = False
-    """Whether another name server may know the name. It is outside our domains, or a reverse name
-    of an unknown address."""
+    """Whether a recursor may know the name: it is outside our domains, or the reverse name of an unknown address."""
     records: list[Record] = []
     authority: list[ResourceRecord] = []
     additional: list[ResourceRecord] = []
@@ -90,49 +89,52 @@ class _Message:
         data = self.data
         for owner, kind, ttl, fixed, target in records:
             self._name(owner)
-            at = len(data)
+            start = len(data)
             data += RECORD_FIELDS.pack(kind, 1, ttl, len(fixed))
             data += fixed
             if target:
                 self._name(target, whole=kind == SRV)  # RFC 2782 forbids compression here
-                _POINTER.pack_into(data, at + 8, len(data) - at - 10)
+                _POINTER.pack_into(data, start + 8, len(data) - start - 10)
 
     def _name(self, name: Name, *, whole: bool = False) -> None:
-        data, written = self.data, self._written
-        at = 0
-        while length := name[at]:
-            rest = name[at:]
-            known = written.get(rest)
-            if known is None:
+        data, offsets = self.data, self._written
+        position = 0
+        while length := name[position]:
+            suffix = name[position:]
+            pointer = offsets.get(suffix)
+            if pointer is None:
                 if len(data) <= _MAX_POINTER:
-                    written[rest] = len(data)
+                    offsets[suffix] = len(data)
             elif self._compress and not whole:
-                data += _POINTER.pack(0xC000 | known)
+                data += _POINTER.pack(0xC000 | pointer)
                 return
-            data += name[at : at + 1 + length]
-            at += 1 + length
+            data += name[position : position + 1 + length]
+            position += 1 + length
         data.append(0)
 
 
 def pack(question: Question, answer: DnsAnswer, settings: DnsSettings, transport: Transport) -> bytes:
     opt = _opt(question, answer) if question.edns is not None and answer.rcode != REFUSED else b""
-    records, plain = answer.records, False
+    records, uncompressed = answer.records, False
     if transport is Transport.TCP:
         srv = bool(records) and records[0].rr.type == SRV
         records = records[: MAX_TCP_SRV_ANSWERS if srv else MAX_TCP_ANSWERS]
-        room = _MAX_TCP - len(opt)
+        max_bytes = _MAX_TCP - len(opt)
     else:
         size = udp_size(question, settings, transport)
-        room = size - max(_UDP_HEADER, len(opt))
+        max_bytes = size - max(_UDP_HEADER, len(opt))
         if size == _MIN_UDP and answer.choice and len(records) > settings.udp_answer_limit:
-            # As Consul does: an answer that is cut anyway must also fit if another server forwards it uncompressed.
-            plain = True
-            first_address = next((number for number, record in enumerate(records, 1) if record.rr.type != CNAME), 0)
+            # As in Consul, an answer that is trimmed anyway must still fit if another server
+            # forwards it uncompressed.
+            uncompressed = True
+            first_address = next((count for count, record in enumerate(records, 1) if record.rr.type != CNAME), 0)
             records = _with_addresses_alone(records[: max(settings.udp_answer_limit, first_address)])
-    body, kept = _fit(lambda: _Message(question, settings.compression), answer, records, room, plain, bool(opt))
-    lost = kept < len(answer.records) and transport is not Transport.TCP
-    cut = lost and (settings.enable_truncate or not answer.choice or not kept)
-    return _flags(question, answer, cut, bool(settings.recursors)) + body + opt
+    body, kept = _fit(
+        lambda: _Message(question, settings.compression), answer, records, max_bytes, uncompressed, bool(opt)
+    )
+    omitted = kept < len(answer.records) and transport is not Transport.TCP
+    truncated = omitted and (settings.enable_truncate or not answer.choice or not kept)
+    return _flags(question, answer, truncated, bool(settings.recursors)) + body + opt
 
 
 def udp_size(question: Question, settings: DnsSettings, transport: Transport) -> int:
@@ -143,20 +145,22 @@ def udp_size(question: Question, settings: DnsSettings, transport: Transport) ->
 def _fit(
     begin: Callable[[], _Message], answer: DnsAnswer, records: list[Record], room: int, plain: bool, with_opt: bool
 ) -> tuple[bytes, int]:
-    """Encode as much of the answer as fits. Returns the message from its counts on, and the number
-    of `records` in it. With `plain`, the size is measured as if names were not compressed."""
+    """Encode as much of the answer as fits. Return the message without id and flags, and its number of answer records.
+
+    With `uncompressed`, the size is measured without name compression.
+    """
 
     def write(records: list[Record], authority: list[ResourceRecord], rest: list[ResourceRecord]) -> tuple[bytes, int]:
         extra = [rr for record in records for rr in record.additional] + rest
         message = begin()
-        empty = len(message.data)
+        base_size = len(message.data)
         message.add(record.rr for record in records)
         message.add(authority)
         message.add(extra)
         counts = _COUNTS.pack(1, len(records), len(authority), len(extra) + with_opt)
         size = len(message.data)
         if plain:
-            size = empty + sum(map(_plain_size, [*(r.rr for r in records), *authority, *extra]))
+            size = base_size + sum(map(_plain_size, [*(r.rr for r in records), *authority, *extra]))
         return counts + message.data[12:], size
 
     body, size = write(records, answer.authority, answer.additional)
@@ -170,7 +174,8 @@ def _fit(
         records = records[: _fitting(begin(), records, room, plain)]
         body, size = write(records, [], [])
     while size > room and len(records) > 1:
-        # Pointers reach only the first 16 KiB. Behind that, names may take more space than was measured.
+        # Compression pointers reach only the first 16 KiB. After that, names may take more space
+        # than was measured.
         records = records[: min(len(records) - 1, len(records) * room // size)]
         body, size = write(records, [], [])
     if size > room and records:
@@ -183,14 +188,13 @@ def _fit(
 
 
 def _with_addresses_alone(records: list[Record]) -> list[Record]:
-    """Keep only the address of each target in the additional section, and each of them once. Consul
-    does the same if it leaves out a part of the answer."""
-    kept, known = [], set()
+    """Reduce the additional section to one address per target, as Consul does when it trims an answer."""
+    kept, seen = [], set()
     for record in records:
         target, addresses = record.rr.target.lower(), []
         for rr in record.additional:
-            if rr.owner.lower() == target and target not in known:
-                known.add(target)
+            if rr.owner.lower() == target and target not in seen:
+                seen.add(target)
                 addresses.append(rr)
                 target = rr.target.lower()
         kept.append(Record(record.rr, tuple(addresses), record.instance))
@@ -198,10 +202,12 @@ def _with_addresses_alone(records: list[Record]) -> list[Record]:
 
 
 def _fitting(message: _Message, records: list[Record], room: int, plain: bool) -> int:
-    """Return how many records fit, at least 1. They are written in a row to measure them, since the
-    size does not depend on their sections."""
+    """Return how many records fit, at least 1.
+
+    The records are appended to `message` to measure them. Their size does not depend on their section.
+    """
     size = len(message.data)
-    for number, record in enumerate(records):
+    for index, record in enumerate(records):
         group = (record.rr, *record.additional)
         if plain:
             size += sum(map(_plain_size, group))
@@ -209,7 +215,7 @@ def _fitting(message: _Message, records: list[Record], room: int, plain: bool) -
             message.add(group)
             size = len(message.data)
         if size > room:
-            return max(1, number)
+            return max(1, index)
     return len(records)
 
 
@@ -220,8 +226,8 @@ def _plain_size(rr: ResourceRecord) -> int:
 def _flags(question: Question, answer: DnsAnswer, cut: bool, recursion: bool) -> bytes:
     # Copy the client's flags RD and CD. As in Consul, RD is not copied from a NOTIFY.
     echoed_flags = question.flags & (0x0010 if question.opcode == NOTIFY else 0x0110)
-    own = 0x8000 | answer.authoritative << 10 | cut << 9 | recursion << 7
-    return (own | question.opcode << 11 | echoed_flags | answer.rcode).to_bytes(2, "big")
+    server_flags = 0x8000 | answer.authoritative << 10 | cut << 9 | recursion << 7
+    return (server_flags | question.opcode << 11 | echoed_flags | answer.rcode).to_bytes(2, "big")
 
 
 def _opt(question: Question, answer: DnsAnswer) -> bytes:

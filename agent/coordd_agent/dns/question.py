@@ -1,8 +1,8 @@
-"""Decodes a question, strictly, because anyone may send anything.
+"""Decodes and strictly validates a DNS query, which is untrusted input.
 
-Consul answers an opcode other than QUERY and NOTIFY, and a message without exactly one question,
-with a header alone: NOTIMP or FORMERR. EDNS follows RFC 6891: BADVERS for a version other than 0,
-and FORMERR for more than one OPT record or for malformed options, also of a client subnet (RFC
+As in Consul, an opcode other than QUERY or NOTIFY gets a header-only NOTIMP, and a message without
+exactly one question gets a header-only FORMERR. EDNS follows RFC 6891: BADVERS for a version other
+than 0, and FORMERR for several OPT records or malformed options, including the client subnet (RFC
 7871).
 """
 
@@ -37,7 +37,7 @@ class _OptionsError(Exception):
 
 class Edns(NamedTuple):
     size: int
-    """The largest UDP datagram that the client accepts, as sent: less than 512 counts as 512."""
+    """The client's advertised UDP payload size, unmodified. Values below 512 are treated as 512."""
     subnet: bytes
 
 
@@ -104,17 +104,19 @@ def _name(packet: bytes) -> tuple[tuple[bytes, ...], int]:
 
 
 def _edns(packet: bytes, offset: int, records: int) -> tuple[Edns | None, bytes | None, int]:
-    """Return the content of the OPT record, its bytes without options, and its version. The bytes
-    are None if there are other records too."""
+    """Return the parsed OPT record, its encoding without options, and its EDNS version.
+
+    The encoding is None if the message also has other records.
+    """
     edns, canonical, version = None, b"", 0
     for _ in range(records):
-        at_root = packet[offset] == 0
+        owner_is_root = packet[offset] == 0
         offset = _behind_name(packet, offset)
         kind, size, flags, length = RECORD_FIELDS.unpack_from(packet, offset)
         data = packet[offset + 10 : offset + 10 + length]
         if len(data) != length:
             raise ValueError("record extends past the end")
-        if kind == OPT and at_root:
+        if kind == OPT and owner_is_root:
             if edns is not None:
                 raise Unreadable(_bare_header(packet, QUERY, FORMERR))
             version = flags >> 16 & 0xFF
@@ -152,11 +154,14 @@ def _subnet(options: bytes) -> bytes:
 
 
 def _checked_subnet(value: bytes) -> bytes:
-    """Check family, prefix length, scope and address, which must be as long as its prefix needs,
-    with zeroes after the prefix. Raises: _OptionsError."""
+    """Validate a client subnet option.
+
+    The address must have exactly the bytes that its prefix length needs, and only zero bits after
+    the prefix. Raises: _OptionsError.
+    """
     family, prefix = int.from_bytes(value[:2], "big"), int.from_bytes(value[2:3], "big")
-    used = (prefix + 7) // 8
-    if prefix > {0: 0, 1: 32, 2: 128}.get(family, -1) or len(value) != 4 + used:
+    address_bytes = (prefix + 7) // 8
+    if prefix > {0: 0, 1: 32, 2: 128}.get(family, -1) or len(value) != 4 + address_bytes:
         raise _OptionsError("not a subnet")
     if prefix % 8 and value[-1] & 0xFF >> prefix % 8:
         raise _OptionsError("address is longer than its prefix")

@@ -1,6 +1,6 @@
 """Builds DNS records, and defines the protocol's constants with their RFC names.
 
-A `Name` is a name as DNS encodes it, without compression. Nodes and services have no records if DNS
+A `Name` is a domain name in uncompressed wire format. Nodes and services have no records if DNS
 can't represent their names, as with `a..b` or a label of 64 characters.
 """
 
@@ -109,11 +109,11 @@ def txt_records(owner: Name, meta: Mapping[str, str], ttl: int) -> Iterator[Reso
     for key, value in sorted(meta.items()):
         text = value if key.lower().startswith("rfc1035-") else _rfc1464(key, value)
         data = text.encode()
-        parts = [data[at : at + 255] for at in range(0, len(data), 255)] or [b""]
+        parts = [data[start : start + 255] for start in range(0, len(data), 255)] or [b""]
         yield ResourceRecord(owner, TXT, ttl, b"".join(bytes((len(part),)) + part for part in parts))
 
 
 def _rfc1464(key: str, value: str) -> str:
     # Quote blanks only at both ends of the key, where a reader would strip them.
-    quoted = re.sub(r"[`=]|^[ \t]+|[ \t]+$", lambda found: "".join("`" + char for char in found[0]), key)
+    quoted = re.sub(r"[`=]|^[ \t]+|[ \t]+$", lambda match: "".join("`" + char for char in match[0]), key)
     return f"{quoted}={value.replace('`', '``')}"

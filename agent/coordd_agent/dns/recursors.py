@@ -1,5 +1,4 @@
-"""Upstream name servers, which answer queries for other domains and resolve host names in service
-addresses.
+"""Upstream name servers, which answer queries for other domains and resolve host names in service addresses.
 
 To make spoofing hard, each query uses its own port and a random id, and a response must come from
 the queried address and repeat the id and the question.
@@ -38,7 +37,7 @@ class Recursors:
         self.serves_other_hosts = not all(network.is_loopback for network in self._networks)
         self._under_way: dict[tuple[bytes, bool], asyncio.Task[bytes | None]] = {}
         self._hosts: dict[HostLookup, tuple[float, float, tuple[ResourceRecord, ...]]] = {}
-        """The records of each host, with the start and end of their validity."""
+        """Cached records per host, with the times at which they were fetched and expire."""
 
     def serve(self, client: str) -> bool:
         address = numeric_address(client.partition("%")[0])
@@ -47,11 +46,11 @@ class Recursors:
     async def pass_on(self, packet: bytes, question: bytes, over_tcp: bool) -> bytes | None:
         """Forward the packet, and return a recursor's response or None."""
         key = (packet[2:], over_tcp)
-        asking = self._under_way.get(key)
-        if asking is None:
-            asking = self._under_way[key] = asyncio.create_task(self._ask(packet, question, over_tcp))
-            asking.add_done_callback(lambda _: self._under_way.pop(key))
-        reply = await asyncio.shield(asking)  # other clients may wait for the same answer
+        task = self._under_way.get(key)
+        if task is None:
+            task = self._under_way[key] = asyncio.create_task(self._ask(packet, question, over_tcp))
+            task.add_done_callback(lambda _: self._under_way.pop(key))
+        reply = await asyncio.shield(task)  # other clients may wait for the same answer
         return None if reply is None else packet[:2] + reply[2:]
 
     # --- hosts --------------------------------------------------------------------------------------------------------
@@ -59,8 +58,12 @@ class Recursors:
     def known(self, lookup: HostLookup) -> tuple[ResourceRecord, ...] | None:
         """Return a host's unexpired records, () if it has none, or None on a cache miss."""
         now = time.monotonic()
-        since, until, records = self._hosts.get(lookup, (0.0, 0.0, ()))
-        return tuple(record._replace(ttl=record.ttl - int(now - since)) for record in records) if until > now else None
+        fetched_at, expires_at, records = self._hosts.get(lookup, (0.0, 0.0, ()))
+        return (
+            tuple(record._replace(ttl=record.ttl - int(now - fetched_at)) for record in records)
+            if expires_at > now
+            else None
+        )
 
     async def learn(self, lookups: Iterable[HostLookup]) -> None:
         await asyncio.gather(*map(self._learn, lookups))
@@ -71,14 +74,14 @@ class Recursors:
         records = _addresses(reply, 12 + len(question))[:_MAX_HOST_RECORDS] if reply else []
         while len(self._hosts) >= _MAX_HOSTS:
             del self._hosts[next(iter(self._hosts))]
-        valid_s = max(1, min((record.ttl for record in records), default=_RETRY_S))
+        ttl_s = max(1, min((record.ttl for record in records), default=_RETRY_S))
         now = time.monotonic()
-        self._hosts[lookup] = now, now + valid_s, tuple(records)
+        self._hosts[lookup] = now, now + ttl_s, tuple(records)
 
-    # --- asking -------------------------------------------------------------------------------------------------------
+    # --- --- upstream queries ---------------------------------------------------------------------------------------------
 
     async def _ask(self, packet: bytes, question: bytes, over_tcp: bool) -> bytes | None:
-        """Return the first answer that is NOERROR or NXDOMAIN, with our own question's id."""
+        """Try each recursor, and return the first NOERROR or NXDOMAIN response, or None. The id is not restored."""
         servers = list(self._servers)
         if self._settings.recursor_strategy == "random":
             random.shuffle(servers)
@@ -96,26 +99,26 @@ class Recursors:
 
 async def _over_udp(server: tuple[str, int], packet: bytes, question: bytes) -> bytes:
     loop = asyncio.get_running_loop()
-    with _socket(server, socket.SOCK_DGRAM) as channel:
-        channel.connect(server)  # the kernel now drops datagrams from other addresses
-        channel.send(packet)
+    with _socket(server, socket.SOCK_DGRAM) as sock:
+        sock.connect(server)  # the kernel now drops datagrams from other addresses
+        sock.send(packet)
         while True:
-            reply = await loop.sock_recv(channel, _MAX_REPLY)
+            reply = await loop.sock_recv(sock, _MAX_REPLY)
             if _answers(reply, packet, question):
                 return reply
 
 
 async def _over_tcp(server: tuple[str, int], packet: bytes, question: bytes) -> bytes:
     loop = asyncio.get_running_loop()
-    with _socket(server, socket.SOCK_STREAM) as channel:
-        await _connect(channel, server)
-        await loop.sock_sendall(channel, len(packet).to_bytes(2, "big") + packet)
+    with _socket(server, socket.SOCK_STREAM) as sock:
+        await _connect(sock, server)
+        await loop.sock_sendall(sock, len(packet).to_bytes(2, "big") + packet)
         data = b""
         while len(data) < 2 or len(data) < 2 + int.from_bytes(data[:2], "big"):
-            part = await loop.sock_recv(channel, _MAX_REPLY)
-            if not part:
+            chunk = await loop.sock_recv(sock, _MAX_REPLY)
+            if not chunk:
                 raise OSError("the connection ended early")
-            data += part
+            data += chunk
     reply = data[2 : 2 + int.from_bytes(data[:2], "big")]
     if not _answers(reply, packet, question):
         raise OSError("an answer to another question")
@@ -144,9 +147,9 @@ def _settle(connected: asyncio.Future[None]) -> None:
 
 
 def _socket(server: tuple[str, int], kind: int) -> socket.socket:
-    channel = socket.socket(socket.AF_INET6 if ":" in server[0] else socket.AF_INET, kind)
-    channel.setblocking(False)
-    return channel
+    sock = socket.socket(socket.AF_INET6 if ":" in server[0] else socket.AF_INET, kind)
+    sock.setblocking(False)
+    return sock
 
 
 def _answers(reply: bytes, packet: bytes, question: bytes) -> bool:
@@ -167,7 +170,7 @@ def _with_port(server: str) -> str:
     return f"[{server}]:53" if ":" in server else f"{server}:53"
 
 
-# --- reading an answer ------------------------------------------------------------------------------------------------
+# --- --- response parsing -------------------------------------------------------------------------------------------------
 
 
 def _addresses(reply: bytes, offset: int) -> list[ResourceRecord]:
@@ -192,11 +195,11 @@ def _addresses(reply: bytes, offset: int) -> list[ResourceRecord]:
 def _name(message: bytes, offset: int) -> tuple[Name, int]:
     """Return the decompressed name at `offset`, and the offset after it. Pointers must point
     backwards, which rules out loops."""
-    name, behind, lowest = b"", 0, offset
+    name, end, lowest = b"", 0, offset
     while length := message[offset]:
         if length >= 0xC0:
             target = (length & 0x3F) << 8 | message[offset + 1]
-            behind = behind or offset + 2
+            end = end or offset + 2
             if target >= lowest:
                 raise ValueError("pointer forwards")
             offset = lowest = target
@@ -205,4 +208,4 @@ def _name(message: bytes, offset: int) -> tuple[Name, int]:
             raise ValueError("not a name")
         name += message[offset : offset + 1 + length]
         offset += 1 + length
-    return name + b"\0", behind or offset + 1
+    return name + b"\0", end or offset + 1

@@ -1,9 +1,9 @@
 """Turns a DNS query packet into its response.
 
 `Resolver.reply` builds the answer from the views in the agent's cache. If it first needs a view, an
-external host's address or a recursor's response, it returns a `Waiting`, and `await
-complete(waiting)` returns the response. That waits up to `max_wait_ms` for all views, and
-`recursor_timeout_ms` for each recursor.
+external host's address or a recursor's response, it returns a `PendingQuery`, which the caller
+passes to `complete`. That method waits up to `max_wait_ms` for all views, and `recursor_timeout_ms`
+for each recursor.
 
 Encoded responses are cached in `packed`.
 """
@@ -34,11 +34,10 @@ log = logging.getLogger(__name__)
 USES = 16
 """Number of packet cache hits between two builds of a new variant."""
 VARYING_SHARE = 0.01
-"""Largest share of the time that is spent on building variants."""
+"""Maximum fraction of time spent building variants."""
 _MAX_FAILURES_LOGGED = 10
 _MAX_ROUNDS = 4
-"""Maximum rounds of fetching missing views for one answer. A view may name a host whose view is
-needed next."""
+"""Maximum rounds of fetching missing views for one answer. A view may name a host whose view is needed next."""
 
 
 class Counters:
@@ -54,7 +53,7 @@ class Counters:
         self.passed_on = 0
         """Questions about other domains that were forwarded to a recursor."""
         self.failed = 0
-        """Questions that caused an exception in this program."""
+        """Questions that caused an internal exception."""
 
 
 class Waiting(NamedTuple):
@@ -65,7 +64,7 @@ class Waiting(NamedTuple):
     missing: frozenset[AnyQuery] = frozenset()
     hosts: frozenset[HostLookup] = frozenset()
     pass_on: bool = False
-    """Whether a recursor must answer."""
+    """Whether the query must be forwarded to a recursor."""
 
 
 class Resolver:
@@ -79,7 +78,8 @@ class Resolver:
     ) -> None:
         self.counters = Counters()
         self.packed = {
-            each: PackedAnswers(settings.packet_cache_entries, settings.packet_cache_bytes) for each in Transport
+            transport: PackedAnswers(settings.packet_cache_entries, settings.packet_cache_bytes)
+            for transport in Transport
         }
         self._source = source
         self._overlay = overlay
@@ -92,21 +92,23 @@ class Resolver:
         """Earliest time at which another variant of a cached response is built."""
 
     def use(self, settings: DnsSettings, here: Location) -> None:
-        """Use new settings from now on. The size limits of `packed` stay the same."""
+        """Apply new settings and clear the packet cache, whose size limits stay the same."""
         self.settings = settings
         self._here = here
         self._recursors = Recursors(settings) if settings.recursors else None
         self.forget_answers()
 
     def view_changed(self, query: AnyQuery) -> None:
-        """Discard all answers from the view of `query`, which has changed or is gone."""
+        """Invalidate all answers built from the view of `query`, which has changed or was evicted."""
         self._shapes.forget(query)
         for packed in self.packed.values():
             packed.drop(query)
 
     def used_queries(self) -> set[AnyQuery]:
-        """Return the queries whose cached responses were sent since the last call. The cache does
-        not notice this use of its views."""
+        """Return the catalog queries whose cached responses were sent since the last call.
+
+        Packet cache hits bypass the agent's cache, which would otherwise consider these views unused.
+        """
         return set().union(*(packed.take_used() for packed in self.packed.values()))
 
     def forget_answers(self) -> None:
@@ -123,27 +125,30 @@ class Resolver:
         """Count packet cache hits, and periodically build a new variant."""
         before = self.counters.packed
         self.counters.packed += number
-        begin = time.monotonic()
-        if before // USES == self.counters.packed // USES or begin < self._vary_from:
+        start = time.monotonic()
+        if before // USES == self.counters.packed // USES or start < self._vary_from:
             return
         if self.packed[transport].varies(question):
-            again = read_question(bytes(2) + question)
-            self._pack(again, *self._answer(again), transport)
+            parsed = read_question(bytes(2) + question)
+            self._pack(parsed, *self._answer(parsed), transport)
             end = time.monotonic()
-            self._vary_from = end + (end - begin) / VARYING_SHARE
+            self._vary_from = end + (end - start) / VARYING_SHARE
 
     def reply(self, packet: bytes, transport: Transport, client: str) -> bytes | Waiting | None:
-        """Return the reply to a packet, `Waiting` if something must be fetched first, or None for
-        no reply. `client` is the numeric address of the client."""
+        """Return the response to a packet, a `PendingQuery` if data must be fetched first, or None to send nothing.
+
+        `client` is the client's IP address.
+        """
         try:
             question = read_question(packet)
-        except Unreadable as unreadable:
+        except Unreadable as error:
             self.counters.unreadable += 1
-            return unreadable.reply
-        # The servers look for exactly equal bytes. `key` also matches questions with other EDNS options.
-        if self._source.fresh() and (ready := self._rng.choice(self.packed[transport].take(question.key))):
+            return error.reply
+        # The server's fast path needs identical bytes. `key` also matches questions with other EDNS
+        # options.
+        if self._source.fresh() and (cached := self._rng.choice(self.packed[transport].take(question.key))):
             self.gave(1, question.key, transport)
-            return packet[:2] + ready
+            return packet[:2] + cached
         answer, views = self._answer(question, _other_host(client, transport))
         if views.missing or views.missing_hosts:
             missing, hosts = frozenset(views.missing), frozenset(views.missing_hosts)
@@ -155,13 +160,13 @@ class Resolver:
     async def complete(self, waiting: Waiting) -> bytes:
         if waiting.pass_on and self._recursors is not None:
             return await self._pass_on(waiting, self._recursors)
-        other_host = _other_host(waiting.client, waiting.transport)
+        remote_client = _other_host(waiting.client, waiting.transport)
         answer, views = DnsAnswer(SERVFAIL), self._views()
         missing, hosts = waiting.missing, waiting.hosts
         # An answer names only the first instance with a host name, so each round must pick the same one.
         seed = self._rng.random()
         if hosts:
-            hosts = frozenset(self._answer(waiting.question, other_host, seed)[1].missing_hosts)
+            hosts = frozenset(self._answer(waiting.question, remote_client, seed)[1].missing_hosts)
         if self._source.crowded():
             missing |= {listing for query in missing if (listing := list_of_names(query)) is not None}
         loop = asyncio.get_running_loop()
@@ -174,10 +179,10 @@ class Resolver:
             except TimeoutError:
                 in_time = False
             if hosts and self._recursors is not None:
-                began = loop.time()
+                start = loop.time()
                 await self._recursors.learn(hosts)
-                deadline += loop.time() - began
-            answer, views = self._answer(waiting.question, other_host, seed)
+                deadline += loop.time() - start
+            answer, views = self._answer(waiting.question, remote_client, seed)
             if not ((in_time and views.missing - missing) or views.missing_hosts - hosts):
                 break
             missing, hosts = frozenset(views.missing), frozenset(views.missing_hosts)
@@ -196,8 +201,7 @@ class Resolver:
         return reply
 
     async def trace(self, packet: bytes) -> DnsTrace:
-        """Explain the answer that a local client would get. Raises: InvalidError if the packet is
-        not a DNS query."""
+        """Explain the answer that a local client would get. Raises: InvalidError if the packet is not a DNS query."""
         try:
             question = read_question(packet)
         except Unreadable as error:
@@ -212,8 +216,10 @@ class Resolver:
         return Views(self._source, self._shapes, self._recursors.known if self._recursors else None, self._overlay)
 
     def _answer(self, question: Question, client: str = "", seed: float | None = None) -> tuple[DnsAnswer, Views]:
-        """Build the answer from the views that are returned with it. `client` is "" for this host.
-        The same `seed` gives the same order of instances."""
+        """Build the answer, and return it with the views that it used.
+
+        `client` is "" for this host. The same `seed` gives the same order of instances.
+        """
         views = self._views()
         rng = self._rng if seed is None else random.Random(seed)  # noqa: S311  spreads load, guards nothing
         try:
@@ -226,8 +232,7 @@ class Resolver:
             return DnsAnswer(SERVFAIL), views
 
     def _failed(self, question: Question) -> None:
-        """Log an exception. Anyone can send queries, so an error that a query causes must not stop
-        the agent."""
+        """Count and log an exception. Queries are untrusted, so an error that one causes must not stop the agent."""
         self.counters.failed += 1
         if self.counters.failed <= _MAX_FAILURES_LOGGED:
             log.exception("question not answered", extra={"facts": {"question": question.section.hex()}})
@@ -241,19 +246,21 @@ class Resolver:
     def _pack(self, question: Question, made: DnsAnswer, views: Views, transport: Transport) -> bytes:
         """Encode the answer, and cache it if it stays valid until a view changes."""
         message = self._message(question, made, transport)
-        lasting = views.lasting and not views.missing and message[1] & 15 != SERVFAIL
-        if lasting and not (made.elsewhere and self._serves_some(transport)):
+        cacheable = views.lasting and not views.missing and message[1] & 15 != SERVFAIL
+        if cacheable and not (made.elsewhere and self._serves_some(transport)):
 
             def draw() -> bytes:
                 return self._message(question, self._answer(question)[0], transport)
 
-            drawn = draw if made.shuffled else None
-            self.packed[transport].put(question.key, message, views.used, drawn, made.rcode == NXDOMAIN)
+            variant_builder = draw if made.shuffled else None
+            self.packed[transport].put(question.key, message, views.used, variant_builder, made.rcode == NXDOMAIN)
         return message
 
     def _serves_some(self, transport: Transport) -> bool:
-        """Return whether a recursor may answer some clients of this transport. Then an answer
-        without a recursor must not be stored for all of them."""
+        """Return whether any client of this transport may use the recursors.
+
+        If so, the local answer must not be cached, because the cache serves all clients.
+        """
         return self._recursors is not None and (transport is not Transport.UDP or self._recursors.serves_other_hosts)
 
     def _message(self, question: Question, made: DnsAnswer, transport: Transport) -> bytes:

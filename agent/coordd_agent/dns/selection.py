@@ -43,13 +43,16 @@ def nearest_first(instances: list[Instance], places: Mapping[str, Coordinate], n
 
 
 def has_longer_tag(instances: Sequence[Instance], tag: str) -> bool:
-    """Return whether an instance has a tag such as `a.b` for `b`, and so a name below that of `tag`."""
-    return any(known.endswith(f".{tag}") for instance in instances for known in instance.tags)
+    """Return whether a tag ends in `.TAG`, so that the DNS name for `tag` has subdomains."""
+    return any(candidate.endswith(f".{tag}") for instance in instances for candidate in instance.tags)
 
 
 def _wanted_tags(instances: Sequence[Instance], tag: str, settings: DnsSettings) -> tuple[str, ...]:
-    """Return the tags that an instance must have. The labels before a service are one tag with
-    dots, as in Consul, or several tags if no instance has it."""
+    """Return the tags that an instance must have.
+
+    As in Consul, the labels before the service name form one dotted tag. If no instance has that
+    tag and `several_tags` is set, each label is a separate tag.
+    """
     if "." in tag and settings.several_tags and not any(tag in instance.tags for instance in instances):
         return tuple(tag.split("."))
     return (tag,) if tag else ()
@@ -73,10 +76,10 @@ def _with_floor(verdicts: list[JudgedInstance], tags: tuple[str, ...], settings:
     checks are then more likely broken than the instances. Instances in maintenance stay
     excluded."""
 
-    def counts(one: Instance) -> bool:
-        return not one.maintenance and not _tag_fault(one, tags)
+    def is_eligible(instance: Instance) -> bool:
+        return not instance.maintenance and not _tag_fault(instance, tags)
 
     answered = sum(not reason for _, reason in verdicts)
-    if answered * 100 >= settings.min_answered_percent * sum(counts(instance) for instance, _ in verdicts):
+    if answered * 100 >= settings.min_answered_percent * sum(is_eligible(instance) for instance, _ in verdicts):
         return verdicts
-    return [JudgedInstance(instance, "" if counts(instance) else reason) for instance, reason in verdicts]
+    return [JudgedInstance(instance, "" if is_eligible(instance) else reason) for instance, reason in verdicts]

@@ -24,7 +24,7 @@ from coordd_agent.dns.resolver import Resolver, Waiting
 _UDP_BUFFER_BYTES = 1 << 20
 _TCP_BACKLOG = 64
 _DESCRIPTORS_PER_CONNECTION = 16
-"""TCP connections may use one in this many of the process's file descriptors."""
+"""TCP connections may use at most 1/N of the process's file descriptor limit."""
 
 
 def bind(address: str) -> tuple[socket.socket, socket.socket]:
@@ -33,8 +33,10 @@ def bind(address: str) -> tuple[socket.socket, socket.socket]:
 
 
 def bind_pair(host: str, port: int, shown: str) -> tuple[socket.socket, socket.socket]:
-    """Return a UDP and a TCP socket bound to the same port, which must be free for both. Port 0
-    stands for one that is free for TCP. Raises: InUseError, which names the address as `shown`."""
+    """Return a UDP and a TCP socket bound to the same port, which must be free for both.
+
+    Port 0 picks a free TCP port. Raises: InUseError, whose message quotes `display_address`.
+    """
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     udp, tcp = socket.socket(family, socket.SOCK_DGRAM), socket.socket(family, socket.SOCK_STREAM)
     try:
@@ -45,8 +47,8 @@ def bind_pair(host: str, port: int, shown: str) -> tuple[socket.socket, socket.s
     except OSError as error:
         udp.close()
         tcp.close()
-        text = error.strerror or str(error)
-        raise InUseError(f"dns.address {shown} can't be used: {text.lower()}") from error
+        reason = error.strerror or str(error)
+        raise InUseError(f"dns.address {shown} can't be used: {reason.lower()}") from error
     udp.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _UDP_BUFFER_BYTES)
     udp.setblocking(False)
     tcp.setblocking(False)
@@ -107,18 +109,18 @@ class DnsServer:
         questions = datagrams.receive()
         if not questions:
             return
-        near = datagrams.near(len(questions))
-        for_near, for_far = resolver.ready(Transport.LOOPBACK), resolver.ready(Transport.UDP)
-        tables = [for_near if is_near else for_far for is_near in near]
+        from_loopback = datagrams.near(len(questions))
+        loopback_cache, udp_cache = resolver.ready(Transport.LOOPBACK), resolver.ready(Transport.UDP)
+        tables = [loopback_cache if is_loopback else udp_cache for is_loopback in from_loopback]
         cached = list(map(dict.get, tables, questions, repeat(NOTHING)))
         # A separate pass over all answers, so that the CPU can load several from memory at the same time.
         variant = int(VARIANTS * random.random())  # noqa: S311  spreads load, guards nothing
         replies = list(map(itemgetter(variant), cached))
         resolver.counters.dropped += datagrams.answer(replies)
-        others = [] if all(replies) else [slot for slot, reply in enumerate(replies) if not reply]
-        for slot in others:
-            self._answer(datagrams.packet(slot), datagrams.sender(slot), _transport(near[slot]))
-        resolver.gave(len(replies) - len(others), questions[0], _transport(near[0]))
+        misses = [] if all(replies) else [slot for slot, reply in enumerate(replies) if not reply]
+        for slot in misses:
+            self._answer(datagrams.packet(slot), datagrams.sender(slot), _transport(from_loopback[slot]))
+        resolver.gave(len(replies) - len(misses), questions[0], _transport(from_loopback[0]))
 
     def _answer(self, packet: bytes, sender: Sender, transport: Transport) -> None:
         reply = self._resolver.reply(packet, transport, self._datagrams.host(sender))

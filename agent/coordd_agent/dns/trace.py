@@ -19,7 +19,7 @@ from coordd_agent.settings import DnsSettings
 def trace(
     question: Question, answer: DnsAnswer, views: Views, settings: DnsSettings, ages: Mapping[AnyQuery, float]
 ) -> DnsTrace:
-    """Explain `answer`, which was made from these `views`, before anything is left out to fit a packet."""
+    """Explain `answer`, which was built from `views` and has not been trimmed to fit a packet."""
     message = pack(question, answer, settings, Transport.LOOPBACK)
     maximum = udp_size(question, settings, Transport.LOOPBACK)
     limit = MAX_TCP_SRV_ANSWERS if question.qtype == SRV else settings.a_record_limit
@@ -52,8 +52,8 @@ def _verdicts(
 ) -> tuple[ServiceHealth | None, Sequence[tuple[Instance, str]]]:
     """Return the query for the instances, or None, and the verdict on each instance."""
     if isinstance(lookup, ServiceLookup):
-        known = views.service(lookup.service, lookup.mesh) or ()
-        return ServiceHealth(lookup.service, lookup.mesh), select(known, lookup.tag, settings)
+        instances = views.service(lookup.service, lookup.mesh) or ()
+        return ServiceHealth(lookup.service, lookup.mesh), select(instances, lookup.tag, settings)
     if not isinstance(lookup, QueryLookup) or not (prepared := views.prepared(lookup.query)):
         return None, ()
     return instances_query(prepared[0]), views.judged(prepared[0], lookup.datacenter) or ()
@@ -61,18 +61,18 @@ def _verdicts(
 
 def _not_in_packet(one: Instance, records: list[Record], kept: int, maximum: int, limit: int) -> str:
     """Return why a usable instance is not among the first `kept` records, or "" if it is."""
-    mine = next((number for number, record in enumerate(records) if record.instance == one), None)
-    if mine is not None:
+    position = next((index for index, record in enumerate(records) if record.instance == one), None)
+    if position is not None:
         return (
             ""
-            if mine < kept
+            if position < kept
             else f"{kept} of {len(records)} records fit into {maximum} bytes; they are drawn each time"
         )
     address = one.address or one.node.address
     others = (record.instance for record in records if record.instance is not None)
-    same = next((other for other in others if (other.address or other.node.address) == address), None)
-    if same is not None:
-        return f"has the same {'port' if records[0].rr.type == SRV else 'address'} as {same.id} on {same.node.name}"
+    twin = next((other for other in others if (other.address or other.node.address) == address), None)
+    if twin is not None:
+        return f"has the same {'port' if records[0].rr.type == SRV else 'address'} as {twin.id} on {twin.node.name}"
     if make.ip_of(address) is None:
         return f"has the host name {address}: an answer has addresses, or one host name"
     if limit and len(records) == limit:

@@ -1,8 +1,8 @@
 """The catalog as the DNS server sees it: services, nodes and servers.
 
-`Views` converts query results of the agent's cache into the types of this module, each only once.
-One `Views` serves one answer. `used` has all queries that it needed, and `missing` those that the
-cache has no result for yet: then a method returns None.
+`Views` converts query results from the agent's cache into this module's types, and memoizes the
+conversions. Each answer has its own `Views`, which records every query in `used`. On a cache miss,
+a method adds the query to `missing` and returns None.
 """
 
 from collections.abc import Callable, Iterable
@@ -51,13 +51,13 @@ class NodeView(msgspec.Struct, frozen=True):
 
 
 class Instance(msgspec.Struct, frozen=True):
-    """An instance of a service. Its status is the worst among its own checks and those of its node."""
+    """A service instance. Its status is the worst of its service checks and node checks."""
 
     node: NodeView
     service: str
     id: str
     address: str
-    """The instance's own address, or "" if it has that of its node."""
+    """The instance's own address, or "" if it uses the node's address."""
     port: int
     tags: frozenset[str]
     """In lower case."""
@@ -72,7 +72,7 @@ class Instance(msgspec.Struct, frozen=True):
 
     @property
     def failover(self) -> tuple[str, ...]:
-        """Return the failover targets, which are used while no local instance is healthy."""
+        """The failover targets, which are used while no local instance is healthy."""
         targets = self.later.get("failover", ())
         return tuple(targets) if isinstance(targets, list | tuple) else ()
 
@@ -85,7 +85,7 @@ class HostLookup(NamedTuple):
 
 
 KnownHost: TypeAlias = Callable[[HostLookup], tuple[ResourceRecord, ...] | None]
-"""Returns the valid records of a host, or None if they must be asked for."""
+"""Returns a host's unexpired records, or None on a cache miss."""
 Overlay: TypeAlias = Callable[[AnyQuery, QueryResult], QueryResult]
 """Corrects a cached result with the state of this host; see `catalog/overlay.py`."""
 
@@ -98,12 +98,12 @@ class Shapes:
         self._shapes: dict[AnyQuery, tuple[QueryResult, dict[str, object]]] = {}
 
     def get(self, query: AnyQuery, result: QueryResult, turn: Callable[[], _T], shape: str = "rows") -> _T:
-        known = self._shapes.get(query)
-        if known is None or known[0] is not result:
-            known = self._shapes[query] = (result, {})
-        if shape not in known[1]:
-            known[1][shape] = turn()
-        return known[1][shape]  # type: ignore[return-value]
+        entry = self._shapes.get(query)
+        if entry is None or entry[0] is not result:
+            entry = self._shapes[query] = (result, {})
+        if shape not in entry[1]:
+            entry[1][shape] = turn()
+        return entry[1][shape]  # type: ignore[return-value]
 
     def forget(self, query: AnyQuery) -> None:
         self._shapes.pop(query, None)
@@ -113,14 +113,14 @@ class Views:
     def __init__(
         self, source: Cache, shapes: Shapes, known_host: KnownHost | None = None, overlay: Overlay | None = None
     ) -> None:
-        """`known_host` returns what recursors have said about a host. Without recursors it is None."""
+        """`cached_host` looks up a host in the recursors' cache. It is None if there are no recursors."""
         self.used: set[AnyQuery] = set()
         self.missing: set[AnyQuery] = set()
         self.missing_hosts: set[HostLookup] = set()
         self.lasting = True
         """Whether the answer is cacheable, that is, valid until a view changes."""
         self.datacenter = ""
-        """The other datacenter whose catalog is looked at, or "" for the agent's own."""
+        """The remote datacenter whose catalog is read, or "" for the local one."""
         self._source = source
         self._shapes = shapes
         self._known_host = known_host
@@ -152,8 +152,10 @@ class Views:
         return result.queries if isinstance(result, PreparedQueries) else None
 
     def judged(self, found: PreparedQueryInfo, home: str = "") -> list[tuple[Instance, str]] | None:
-        """Return all instances that a prepared query of the datacenter `home` considers, each with
-        the reason why it is not chosen, or "" if it is."""
+        """Return each candidate instance of a prepared query, with the reason for excluding it or "".
+
+        `origin` is the datacenter that defines the query, or "" for the local one.
+        """
         query = instances_query(found, is_known=not home)
         result = self._look(self._there(query))
         if not isinstance(result, Health):
@@ -163,7 +165,7 @@ class Views:
         return None if entries is None else [(_instance(entry), fault(found.query, entry)) for entry in entries]
 
     def at(self, address: str) -> tuple[Instance, ...] | None:
-        """Return the instances of all services that have this address of their own."""
+        """Return the instances of any service whose service address is `address`."""
         query = self._there(ServiceHealth("", address=address))
         result = self._look(query)
         return self._shapes.get(query, result, lambda: service_view(result)) if isinstance(result, Health) else None
@@ -184,8 +186,7 @@ class Views:
         return self._shapes.get(query, result, lambda: {node.lower(): coordinate for node, coordinate in result.nodes})
 
     def servers(self) -> tuple[Instance, ...]:
-        """Return the cluster's servers as instances, although they are not registered as a
-        service."""
+        """Return the cluster's servers as instances, although they are not registered as a service."""
         return tuple(_instance(server_entry(server)) for server in self._server_list() or ())
 
     def _servers_on_nodes(self) -> list[HealthEntry] | None:
@@ -196,13 +197,16 @@ class Views:
         entries: list[HealthEntry] = []
         for server in servers:
             node = self._look(self._there(NodeCatalog(server_name(server.id).lower())))
-            known = node.entries if isinstance(node, Catalog) else ()
-            entries.append(server_entry(server, known[0].node if known else None))
+            node_entries = node.entries if isinstance(node, Catalog) else ()
+            entries.append(server_entry(server, node_entries[0].node if node_entries else None))
         return entries
 
     def _server_list(self) -> tuple[ServerInfo, ...] | None:
-        """Return the servers that DNS may show. Those of another datacenter are shown if the token
-        may read the service `consul` here: otherwise the servers refuse the first query."""
+        """Return the servers that DNS may list, or None if a view is missing.
+
+        Remote servers are listed only if the token may read the service `consul`. The
+        `ServiceHealth` query enforces this, because the servers refuse it otherwise.
+        """
         if not self.datacenter:
             return self._source.server_list
         if not isinstance(self._look(self._there(ServiceHealth(SERVERS))), Health):
@@ -220,10 +224,10 @@ class Views:
             return ()
         self.lasting = False
         lookup = HostLookup(name, qtype)
-        known = self._known_host(lookup)
-        if known is None:
+        records = self._known_host(lookup)
+        if records is None:
             self.missing_hosts.add(lookup)
-        return known or ()
+        return records or ()
 
     def _there(self, query: Query) -> AnyQuery:
         return RemoteQuery(self.datacenter, query) if self.datacenter else query
@@ -242,8 +246,10 @@ class Views:
         return result
 
     def _known_absent(self, query: AnyQuery) -> QueryResult | None:
-        """Return an empty result if the cache has a list of all names and this name is not in it.
-        Then the name needs no view of its own."""
+        """Return an empty result if the cached list of all names proves that the name does not exist.
+
+        Such a name needs no view of its own.
+        """
         listing = list_of_names(query)
         names = self._source.peek(listing) if listing is not None else None
         if listing is None or names is None:
@@ -251,12 +257,14 @@ class Views:
         self.used.add(listing)
         if isinstance(query, ServiceHealth) and isinstance(names, ServiceNames):
             services = names.services
-            known = self._shapes.get(listing, names, lambda: frozenset(name.lower() for name, _ in services), "names")
-            return None if query.service in known else Health(())
+            existing = self._shapes.get(
+                listing, names, lambda: frozenset(name.lower() for name, _ in services), "names"
+            )
+            return None if query.service in existing else Health(())
         if isinstance(query, NodeCatalog) and isinstance(names, Nodes):
             nodes = names.nodes
-            known = self._shapes.get(listing, names, lambda: frozenset(node.node.lower() for node in nodes), "names")
-            return None if query.node in known else Catalog(())
+            existing = self._shapes.get(listing, names, lambda: frozenset(node.node.lower() for node in nodes), "names")
+            return None if query.node in existing else Catalog(())
         return None
 
 
@@ -302,8 +310,8 @@ def _node(node: NodeInfo) -> NodeView:
 
 # --- addresses --------------------------------------------------------------------------------------------------------
 
-# Besides its main address, a node or service may have others with such tags. Only `wan` has a port of its own. Agents fill in
-# `wan_ipv4` with the main address, and then `wan` counts.
+# Nodes and services may have tagged addresses besides the main one. Only `wan` has its own port.
+# Agents default `wan_ipv4` to the main address, in which case `wan` takes precedence.
 _LAN, _WAN = ("lan_ipv6", "lan_ipv4"), ("wan_ipv6", "wan_ipv4", "wan")
 _OF_FAMILY = {
     (A, False): ("lan_ipv4",),
@@ -314,7 +322,7 @@ _OF_FAMILY = {
 
 
 def service_address(one: Instance, qtype: int, wan: bool) -> str:
-    """Return the instance's own address, or "" if it has that of its node."""
+    """Return the instance's own address, or "" if it uses the node's address."""
     tagged = (one.tagged_addresses.get(tag, ("", 0))[0] for tag in _tags(qtype, wan))
     return _first(tagged, one.address, wan)
 
