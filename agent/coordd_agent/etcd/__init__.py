@@ -1,31 +1,28 @@
-"""etcd's API, version 3: gRPC, and its gateway with JSON, on one port.
+"""The etcd v3 API: gRPC and the JSON gateway on one port.
 
-| Module | Contract |
+| Module | Purpose |
 |---|---|
-| `protocol.py` | parses the schema in `proto/`; `wire.py` builds the protobuf classes, `json_form.py` the JSON mapping |
-| `method.py` | how a method is written: a function and a row, for both ways in |
-| `kv.py`, `watch.py`, `lease.py`, `lock.py`, `members.py`, `auth.py`, `grpc_health.py` | the methods |
-| `passwords.py` | users' secrets from their passwords, and roles as names of policies |
-| `pages.py` | encoded events, shared by the watches at one position |
+| `protocol.py` | parses the schema in `proto/` |
+| `method.py` | defines a method for both gRPC and the gateway: a handler and a table row |
+| `kv.py`, `watch.py`, `lease.py`, `lock.py`, `members.py`, `auth.py`, `grpc_health.py` | the services |
+| `passwords.py` | derives token secrets from passwords, and policy names from role names |
+| `pages.py` | shares encoded events between watches at the same position |
 | `ranges.py`, `chunks.py` | read a large range page by page, and send it with bounded memory |
-| `keys.py` | keys, ranges and leases as the cluster has them |
-| `caller.py` | the cluster with the caller's token and time, and the headers of responses |
+| `keys.py` | converts keys, ranges and leases between etcd and coordd |
+| `caller.py` | sends cluster requests with the caller's token and deadline, and builds response headers |
 | `errors.py` | etcd's status codes and messages |
 | `audit.py` | the audit log fields of a request |
-| `multiplexer.py` | what a connection speaks: HTTP/2 (`http2.py`), or HTTP/1.1 on the HTTP API's own connections |
-| `stream.py` | one request and its reply on a connection of `http2.py`: a call of gRPC (`grpc.py`), or any other (`web.py`) |
-| `gateway.py`, `probes.py` | what is answered besides gRPC: JSON, and `/health` |
-| `health.py` | whether there is a leader |
-| `history.py` | enables the key history at the agent's start |
-| `endpoints.py` | the endpoints of other agents, for the member list |
-| `headers.py` | what its header blocks say |
-| `server.py` | all of it as a part of the agent |
+| `probes.py` | `/health`, `/livez` and `/readyz` |
+| `health.py` | detects whether there is a leader |
+| `history.py` | enables the key history when the agent starts |
+| `endpoints.py` | finds other agents' endpoints for the member list |
+| `connection/` | HTTP/2, gRPC, the JSON gateway, protobuf classes, and the server that assembles them |
 
-docs/permissions.md says who may call what, what a call may cost all others, and what is left of one that is given up.
+docs/permissions.md describes the permissions for each call, its cost to other clients, and the effects
+of cancelling it.
 
-No method decides what a token may do, nor what a command does: the servers authorize and apply `coordd/messages/keyspace.py`.
-Only this
-module can be imported without the package `protobuf`, which the extra `coordd[etcd]` brings.
+Methods neither authorize nor apply commands: the servers do both (`coordd/messages/keyspace.py`).
+Only this module can be imported without `protobuf`, which the extra `coordd[etcd]` installs.
 """
 
 import importlib.util

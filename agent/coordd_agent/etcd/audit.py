@@ -1,11 +1,11 @@
-"""Writes the fields of the agent's audit log for requests over etcd's API. The lines have the same
-form as those for HTTP (`httpserver/audit.py`), with the keys and names in the request:
+"""Builds the audit log fields for etcd API requests. Entries have the same format as for HTTP
+(`httpserver/audit.py`), and list the keys and names in the request:
 
     {"accessor": "…", "source": "10.0.0.7", "request": "etcdserverpb.KV/Put", "status": 200,
      "about": "key='app/a'", "outcome": "done"}
 
-`status` is that of the JSON gateway, also for gRPC. Only the fields in `_TOLD` are logged, so no
-line contains a value, a password or a token.
+`status` is the JSON gateway's HTTP status, even for gRPC. Only `_LOGGED_FIELDS` are logged, so no
+entry contains a value, a password or a token.
 """
 
 from collections.abc import Iterator
@@ -31,7 +31,6 @@ READING = frozenset(
     }.items()
     for name in names.split()
 )
-"""Read-only methods."""
 _TOLD = frozenset(
     ("key", "range_end", "name", "user", "role", "lease", "ID", "TTL", "rev", "revision", "start_revision", "targetID")
 )

@@ -65,9 +65,9 @@ a token's management flag, it can be assigned before ACLs are enabled."""
 _FIRST = str(uuid.uuid5(uuid.NAMESPACE_URL, "etcd auth enable"))
 """Accessor id of the ACL bootstrap token."""
 _ANY_SESSION = {"session": {"": "write"}}
-"""Rules that every role has: its users may have leases."""
+"""Rules in every role, which allow its users to create leases."""
 _LEVELS = {"read": "READ", "write-only": "WRITE", "write": "READWRITE"}
-"""etcd's permission types, in its order, by coordd's access levels."""
+"""Maps coordd's access levels to etcd's permission types, in the order of etcd's enum."""
 
 _passwords = Passwords()
 
@@ -82,7 +82,7 @@ async def _salt(caller: Caller, access: TokenRules) -> str:
     return access.salt or caller.cluster.id
 
 
-# --- on and off ---------------------------------------------------------------------------------------------------------
+# --- enable and disable -------------------------------------------------------------------------------------------------
 
 
 async def _access(caller: Caller) -> TokenRules:
@@ -113,11 +113,11 @@ async def _enable(caller: Caller, request: Message) -> Message:
     for user in users.values():
         if policy_of(ROOT) in user.policies and _MANAGEMENT not in user.details.roles:
             await _grant_root(caller, user.description)
-    await _end_first(caller)  # an earlier call may have left it
+    await _end_first(caller)  # left over if an earlier call was interrupted
     secret = secrets.token_urlsafe(32)
     try:
         await caller.write(AclStart(_FIRST, hash_of(secret), "For a moment, to enable etcd's users"))
-    except DeniedError:  # there was a first management token before
+    except DeniedError:  # ACLs were already bootstrapped
         await caller.write(AclConfigure((await _access(caller)).default))
     else:
         await _end_first(Caller(caller.cluster, secret))
@@ -133,8 +133,8 @@ async def _end_first(caller: Caller) -> None:
 
 
 async def _disable(caller: Caller, request: Message) -> Message:
-    if (before := await _access(caller)).enabled:
-        await caller.write(AclConfigure(before.default, disabled=True))
+    if (config := await _access(caller)).enabled:
+        await caller.write(AclConfigure(config.default, disabled=True))
     return await _done(caller)
 
 
@@ -193,17 +193,17 @@ async def _change_user(caller: Caller, name: str, change: Callable[[TokenInfo], 
 def _kept(user: TokenInfo) -> AclSetToken:
     """Return a command that rewrites the user unchanged, including permissions granted outside
     etcd's API."""
-    known = user.details
+    details = user.details
     return AclSetToken(
         accessor=user.accessor,
         secret_hash=b"",
         description=user.description,
         management=user.management,
-        grants=known.grants,
-        roles=known.roles,
-        local=known.local,
-        expires=known.expires,
-        method=known.method,
+        grants=details.grants,
+        roles=details.roles,
+        local=details.local,
+        expires=details.expires,
+        method=details.method,
         cas=user.modify_index,
     )
 
@@ -224,9 +224,9 @@ async def _grant_root(caller: Caller, name: str) -> None:
 
 
 def _without_root(user: TokenInfo) -> AclSetToken:
-    kept = _with_policies(user, [policy for policy in user.policies if policy != policy_of(ROOT)])
+    command = _with_policies(user, [policy for policy in user.policies if policy != policy_of(ROOT)])
     roles = [role for role in user.details.roles if role != _MANAGEMENT]
-    return replace(kept, roles=tuple(roles), management=False)
+    return replace(command, roles=tuple(roles), management=False)
 
 
 async def _spare_root(caller: Caller, name: str) -> None:
@@ -240,22 +240,22 @@ async def _add_user(caller: Caller, request: Message) -> Message:
     time, one is refused."""
     if not request.name:
         raise NO_USER()
-    there = EtcdError(PRECONDITION, "etcdserver: user name already exists")
+    already_exists = EtcdError(PRECONDITION, "etcdserver: user name already exists")
     if request.name in await _users(caller):
-        raise there
+        raise already_exists
     secret = await _secret(caller, request.name, "" if request.options.no_password else request.password)
     accessor = str(uuid.uuid5(uuid.NAMESPACE_URL, f"etcd user {request.name}"))
     try:
         added = await caller.write(AclSetToken(accessor, hash_of(secret), request.name, method=USER, cas=0))
-    except ConflictError as error:  # servers of an earlier version don't know `cas`
-        raise there from error
+    except ConflictError as error:  # older servers do not support `cas`
+        raise already_exists from error
     if not added.ok:
-        raise there
+        raise already_exists
     return await _done(caller)
 
 
 async def _get_user(caller: Caller, request: Message) -> Message:
-    """Return the roles of a user. Users may always ask for their own."""
+    """Return the roles of a user. Users may always read their own roles."""
     own = (await caller.read(OwnToken(), Tokens)).tokens if caller.token else ()
     user = next((token for token in own if token.description == request.name and token.details.method == USER), None)
     roles = role_names((user or await _user(caller, request.name)).policies)
@@ -274,8 +274,8 @@ async def _delete_user(caller: Caller, request: Message) -> Message:
 
 
 async def _delete_tokens(caller: Caller, name: str, but: str = "") -> None:
-    """Delete the tokens of a user, except `but`. A user only has several if an earlier version was
-    interrupted while it changed the password."""
+    """Delete the tokens of a user, except the accessor `keep`. A user has several tokens only if an
+    older version was interrupted during a password change."""
     for token in (await caller.read(ListTokens(), Tokens)).tokens:
         if token.details.method == USER and token.description == name and token.accessor != but:
             await caller.write(AclDeleteToken(token.accessor))
@@ -296,7 +296,7 @@ async def _change_password(caller: Caller, request: Message) -> Message:
 
 
 async def _grant_role(caller: Caller, request: Message) -> Message:
-    """Give a role to a user. As in etcd, the role `root` need not have been added before."""
+    """Grant a role to a user. As in etcd, the role `root` does not have to exist yet."""
     await _user(caller, request.user)
     if request.role == ROOT:
         if ROOT not in await _roles(caller):
@@ -316,8 +316,8 @@ async def _revoke_role(caller: Caller, request: Message) -> Message:
     def revoked(user: TokenInfo) -> AclSetToken:
         if policy not in user.policies:
             raise EtcdError(PRECONDITION, "etcdserver: role is not granted to the user")
-        left = [granted for granted in user.policies if granted != policy]
-        return _without_root(user) if request.role == ROOT else _with_policies(user, left)
+        remaining = [granted for granted in user.policies if granted != policy]
+        return _without_root(user) if request.role == ROOT else _with_policies(user, remaining)
 
     await _change_user(caller, request.name, revoked)
     return await _done(caller)
@@ -370,16 +370,16 @@ async def _add_role(caller: Caller, request: Message) -> Message:
 
 
 async def _make_role(caller: Caller, name: str) -> bool:
-    """Add a role. Returns False if there is one with this name."""
-    identity = str(uuid.uuid5(uuid.NAMESPACE_URL, f"etcd role {name}"))
-    rules, about = json.dumps(_ANY_SESSION), "A role of etcd's API"
-    return (await caller.write(AclSetPolicy(identity, policy_of(name), rules, description=about, cas=0))).ok
+    """Create a role. Return False if the name is already in use."""
+    policy_id = str(uuid.uuid5(uuid.NAMESPACE_URL, f"etcd role {name}"))
+    rules, description = json.dumps(_ANY_SESSION), "A role of etcd's API"
+    return (await caller.write(AclSetPolicy(policy_id, policy_of(name), rules, description=description, cas=0))).ok
 
 
 async def _get_role(caller: Caller, request: Message) -> Message:
-    """Return the ranges of a role. Users may always ask for their own roles."""
-    own = await caller.read(ResolveToken(with_names=True), TokenRules)
-    rules = dict(zip(own.policies, own.rules, strict=False)).get(policy_of(request.role))
+    """Return the key ranges of a role. Users may always read their own roles."""
+    own_rules = await caller.read(ResolveToken(with_names=True), TokenRules)
+    rules = dict(zip(own_rules.policies, own_rules.rules, strict=False)).get(policy_of(request.role))
     if rules is not None and request.role != ROOT:
         ranges = dict(json.loads(rules).get(RANGES, {}))
     else:
@@ -432,8 +432,10 @@ async def _revoke(caller: Caller, request: Message) -> Message:
 def _range_name(key: bytes, end: bytes) -> str:
     """Return the name of a range in policy rules: its bounds, separated by NUL. Without a key in
     the request, the range starts at the first key. Raises: EtcdError."""
-    first, behind = range_of(key or (ALL if end else key), end)
-    return first if behind is None else "\0".join(bound.replace("\0", spelled(b"\0")) for bound in (first, behind))
+    first, range_end = range_of(key or (ALL if end else key), end)
+    return (
+        first if range_end is None else "\0".join(bound.replace("\0", spelled(b"\0")) for bound in (first, range_end))
+    )
 
 
 _NAMES = (

@@ -71,7 +71,7 @@ from coordd_agent.requests.dispatch import Requests, time_left
 REQUEST_S = 7.0
 """Timeout of a non-blocking request, as in etcd."""
 LEADER_TIMEOUT_S = 2.0
-"""How long a read waits for the leader if any other server may answer instead."""
+"""Timeout for the leader on a read that can fall back to another server."""
 KEPT_S = 5.0
 """How long the leader's identity is cached."""
 MAX_HELD_BYTES = 256 * 1024 * 1024
@@ -105,12 +105,13 @@ class Backend:
         token_of: Callable[[str], str] = lambda user: "",
         progress_s: float = 600.0,
     ) -> None:
-        """Connect etcd's API with the agent.
+        """Create the backend from the agent's components.
 
-        `own_token` returns the agent's token, and `default_token` the one for requests without a
-        token. `endpoint` returns this agent's etcd endpoint. `connected` returns whether a server can
-        be asked. `requests_per_s` is the setting `http.requests_per_s`. `token_of` returns the token of
-        a user who has logged in by certificate. `progress_s` is the setting `etcd.progress_s`.
+        `own_token` returns the agent's token, and `default_token` the token for requests without
+        one. `endpoint` returns this agent's etcd endpoint. `connected` returns whether a server is
+        reachable. `token_of` returns the token of a user authenticated by certificate.
+        `requests_per_s` and `progress_s` are the settings `http.requests_per_s` and
+        `etcd.progress_s`.
         """
         self.rates = Rates(requests_per_s, authorizers.is_known_management)
         self.connected = connected
@@ -269,18 +270,18 @@ class Caller:
 
     async def change(self, operation: Operation) -> KvOutcome:
         result = (await self._written(KvChange(operation))).result
-        if isinstance(result, Done):  # the first reply was lost, and the servers keep no more than this of it
+        if isinstance(result, Done):  # deduplicated retry: the first reply was lost, and servers store only its status
             if (
                 not result.ok
                 and isinstance(operation, Choice)
                 and all(isinstance(branch_op, ReadRange) for branch_op in operation.failure)
             ):
                 return await self.change(operation)  # the first attempt has changed nothing
-            shown = _shown_by(operation) if result.ok else None
-            if shown is None:
-                took = "took effect" if result.ok else "found that its comparisons fail"
-                raise OutcomeUnknownError(f"the request {took}, but what it showed was lost")
-            result = KvOutcome(result.index, result.index, shown)
+            inferred = _shown_by(operation) if result.ok else None
+            if inferred is None:
+                effect = "took effect" if result.ok else "found that its comparisons fail"
+                raise OutcomeUnknownError(f"the request {effect}, but what it showed was lost")
+            result = KvOutcome(result.index, result.index, inferred)
         if self.cluster.pages.awaited:
             for _ in range(_EVENT_TURNS):
                 await asyncio.sleep(0)
@@ -323,17 +324,17 @@ def _shown_by(operation: Operation) -> OperationResult | None:
     """Infer the result of an applied operation, or return None if it depends on the stored keys."""
     if not isinstance(operation, Choice):
         return _shown_by_part(operation, ())
-    there = {
+    existing_keys = {
         comparison.key
         for comparison in operation.compare
         if comparison.operator == "=" and comparison.number and comparison.end is None
     }
-    shown = [result for part in operation.success if (result := _shown_by_part(part, there)) is not None]
-    return Chosen(True, tuple(shown)) if shown and len(shown) == len(operation.success) else None
+    results = [result for part in operation.success if (result := _shown_by_part(part, existing_keys)) is not None]
+    return Chosen(True, tuple(results)) if results and len(results) == len(operation.success) else None
 
 
 def _shown_by_part(operation: Operation, there: Container[str]) -> OperationResult | None:
-    """Like `_shown_by`, given that the keys in `there` existed before the operation."""
+    """Infer the result of a put or delete, given that `existing_keys` existed before it."""
     if isinstance(operation, Put) and not operation.previous:
         return PutDone()
     if isinstance(operation, DeleteRange) and not operation.previous and operation.end is None:

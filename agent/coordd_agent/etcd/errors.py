@@ -110,8 +110,8 @@ _KINDS: tuple[tuple[type[CoorddError], int], ...] = (
 def of_fault(error: CoorddError) -> EtcdError:
     """Convert an error to etcd's. Clients retry `UNAVAILABLE` at another endpoint. If the request
     may have taken effect, the message says so."""
-    if isinstance(error, RequestError) and (known := _BY_CODE.get(error.code)) is not None:
-        return known()
+    if isinstance(error, RequestError) and (template := _BY_CODE.get(error.code)) is not None:
+        return template()
     if isinstance(error, DeniedError):
         return BAD_TOKEN() if "token not found" in error.text else _PERMISSION_DENIED()
     if isinstance(error, NoLeaderError | NotLeaderError):
@@ -119,8 +119,8 @@ def of_fault(error: CoorddError) -> EtcdError:
     if isinstance(error, TimedOutError):
         return EtcdError(UNAVAILABLE, "etcdserver: request timed out")
     text = error.text if isinstance(error, RequestError) else str(error)
-    if (known := next((known for words, known in _BY_TEXT if words in text), None)) is not None:
-        return known()
+    if (template := next((known for substring, known in _BY_TEXT if substring in text), None)) is not None:
+        return template()
     return EtcdError(next((code for kind, code in _KINDS if isinstance(error, kind)), UNAVAILABLE), f"coordd: {text}")
 
 
@@ -130,16 +130,18 @@ def status_of(error: Exception) -> EtcdError:
 
 
 def record_limit(error: Exception) -> None:
-    """Log and count the error if it is a refusal at a limit of size or count."""
+    """Log and count the error if it reports an exceeded size or count limit."""
     if isinstance(error, InvalidError | BusyError | EtcdError):
-        for words, limit, setting in _LIMITS:
-            if words in error.text and error.text.count("'") < 2:  # no error at a limit quotes a key
+        for substring, limit, setting in _LIMITS:
+            if (
+                substring in error.text and error.text.count("'") < 2
+            ):  # two quotes mean a quoted key, which no limit error contains
                 record_refusal(limit, error.text, setting=setting)
                 return
 
 
 def http_status(error: EtcdError) -> int:
-    """Return the HTTP status with which the JSON gateway answers an error."""
+    """Return the JSON gateway's HTTP status for an error."""
     return _HTTP_STATUS.get(error.code, 500)
 
 

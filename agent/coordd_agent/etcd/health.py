@@ -36,11 +36,11 @@ class Health:
 
     async def _ask(self) -> bool:
         try:
-            await self._requests.ask(Read(ResolveToken()), "", ANSWER_S)  # needs no right
+            await self._requests.ask(Read(ResolveToken()), "", ANSWER_S)  # requires no permission
             return True
         except (NoLeaderError, NotLeaderError, TimedOutError):
             return False
-        except CoorddError:  # a refusal is an answer too
+        except CoorddError:  # even an error response proves that there is a leader
             return True
         finally:
             self._asked_at = time.monotonic()
@@ -49,18 +49,18 @@ class Health:
         """Wait until the leader is considered lost."""
         if self._watching is None or self._watching.done():
             self._watching = asyncio.get_running_loop().create_task(self._watch())
-        watching = self._watching
+        monitor = self._watching
         self._waiting += 1
         try:
-            await asyncio.shield(watching)
+            await asyncio.shield(monitor)
         finally:
             self._waiting -= 1
             if not self._waiting:
-                watching.cancel()
-                self._watching = None  # the task ends a moment later, so the next caller needs a new one
+                monitor.cancel()
+                self._watching = None  # cancellation is asynchronous, so the next caller needs a new task
 
     async def _watch(self) -> None:
-        unanswered = 0
-        while unanswered < MAX_UNANSWERED:
-            unanswered = 0 if await self.answers() else unanswered + 1
+        failures = 0
+        while failures < MAX_UNANSWERED:
+            failures = 0 if await self.answers() else failures + 1
             await asyncio.sleep(KEPT_S)

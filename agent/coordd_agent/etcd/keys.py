@@ -25,23 +25,23 @@ def range_of(key: bytes, end: bytes) -> tuple[str, str | None]:
         return key_of(key), None
     if not key:
         raise EMPTY_KEY()
-    first, last = "" if key == ALL else bound_of(key), "" if end == ALL else bound_of(end)
-    following = prefix_end(first)
-    if following and end == behind(key):
-        return key_of(key), prefix_end(key_of(key))  # all that begin so
-    # The same texts would mean all that begin with the first one, which in bytes is another range.
-    return spelled(key) if last and last == following else first, last
+    first, stop = "" if key == ALL else bound_of(key), "" if end == ALL else bound_of(end)
+    prefix_stop = prefix_end(first)
+    if prefix_stop and end == behind(key):
+        return key_of(key), prefix_end(key_of(key))  # a prefix range
+    # These strings would denote a prefix range, which differs from the requested byte range.
+    return spelled(key) if stop and stop == prefix_stop else first, stop
 
 
 def rest_of(key: str, end: str, last: str, *, descending: bool = False) -> tuple[str, str | None]:
     """Return the remainder of a range, starting at the last key that was read."""
-    whole, shown = byte_range(key, end), bytes_of(last)
+    bounds, last_bytes = byte_range(key, end), bytes_of(last)
     if descending:
-        return range_of(whole.first or ALL, shown + b"\0")
-    first, behind_all = range_of(shown, whole.end or ALL)
+        return range_of(bounds.first or ALL, last_bytes + b"\0")
+    first, stop = range_of(last_bytes, bounds.end or ALL)
     return last if first == bound_of(
-        shown
-    ) else first, behind_all  # below level 7 only the key's own text has its place
+        last_bytes
+    ) else first, stop  # below feature level 7, only the key's own string sorts correctly
 
 
 def session_of(lease: int) -> str:

@@ -150,7 +150,7 @@ async def _compact(caller: Caller, request: Message) -> Message:
     return wire.CompactionResponse(header=await caller.header())
 
 
-# --- large answers ------------------------------------------------------------------------------------------------------
+# --- large responses ---------------------------------------------------------------------------------------------------
 
 
 async def _whole_results(caller: Caller, request: Message, choice: Choice, outcome: KvOutcome) -> Chosen:
@@ -175,10 +175,11 @@ async def _whole_results(caller: Caller, request: Message, choice: Choice, outco
 
 
 def _run(request: Message, choice: Choice, chosen: Chosen) -> Iterator[tuple[Message, Operation, OperationResult]]:
-    """Return the operations that were executed, also in inner transactions, with request and
-    result."""
-    requested, taken = (request.success, choice.success) if chosen.succeeded else (request.failure, choice.failure)
-    for op_request, operation, result in zip(requested, taken, chosen.results, strict=True):
+    """Yield the request, operation and result of each executed operation, including nested ones."""
+    op_requests, operations = (
+        (request.success, choice.success) if chosen.succeeded else (request.failure, choice.failure)
+    )
+    for op_request, operation, result in zip(op_requests, operations, chosen.results, strict=True):
         if isinstance(operation, Choice) and isinstance(result, Chosen):
             yield from _run(op_request.request_txn, operation, result)
         else:
@@ -286,8 +287,8 @@ def _deleting(request: Message) -> DeleteRange:
 
 
 def _require_few(request: Message, left: int = MAX_PARTS) -> int:
-    """Check the size of a transaction before the expensive conversion. Return how much of the
-    budget `left` remains. Raises: EtcdError."""
+    """Validate a transaction's size before the expensive conversion, and return the remaining
+    budget. Raises: EtcdError."""
     left -= len(request.compare) + len(request.success) + len(request.failure)
     if left < 0:
         raise EtcdError(INVALID, "etcdserver: too many operations in txn request")
@@ -312,14 +313,14 @@ def _compare(request: Message) -> Compare:
     if request.target not in range(len(_COMPARED)) or request.result not in range(len(_OPERATORS)):
         raise EtcdError(INVALID, "etcdserver: invalid comparison")
     attribute, operator = _ATTRIBUTES[request.target], _OPERATORS[request.result]
-    against = getattr(request, _COMPARED[request.target])
+    operand = getattr(request, _COMPARED[request.target])
     if attribute == "value":
-        return Compare(key, attribute, operator, value=against, end=end)
+        return Compare(key, attribute, operator, value=operand, end=end)
     if attribute == "lease":
-        return Compare(key, attribute, operator, lease=session_of(against), end=end)
-    if against < 0:  # everything is greater
-        against, operator = _MOST, _LESS_THAN_ALL[operator]
-    return Compare(key, attribute, operator, against, end=end)
+        return Compare(key, attribute, operator, lease=session_of(operand), end=end)
+    if operand < 0:  # every stored number is greater than a negative one
+        operand, operator = _MOST, _LESS_THAN_ALL[operator]
+    return Compare(key, attribute, operator, operand, end=end)
 
 
 def _only_reads(operation: Operation) -> bool:
@@ -336,7 +337,9 @@ async def _answer(caller: Caller, outcome: KvOutcome) -> Message:
     response.header.CopyFrom(await caller.header(outcome.revision))
     if type(outcome.result) is Chosen:
         before = outcome.revision
-        if outcome.revision == outcome.index:  # below level 11, any revision with the earlier state has to do
+        if (
+            outcome.revision == outcome.index
+        ):  # below feature level 11, fall back to any revision with the earlier state
             before = outcome.previous_revision or outcome.index - 1
         _set_revisions(response, before, outcome.revision)
     return response

@@ -79,15 +79,15 @@ async def _keep_alive(caller: Caller, requests: AsyncIterator[Message]) -> Async
 async def _time_to_live(caller: Caller, request: Message) -> Message:
     session = session_of(request.ID)
     sessions = (await caller.read(ListSessions(id=session), Sessions)).sessions
-    left_s = await _left(caller, RenewSession(session, only_look=True)) if sessions else None
-    if left_s is None:
+    remaining_s = await _left(caller, RenewSession(session, only_look=True)) if sessions else None
+    if remaining_s is None:
         return wire.LeaseTimeToLiveResponse(header=await caller.header(), ID=request.ID, TTL=-1)
     keys = []
     if request.keys:
         cursor, first, _ = await open_range(caller, ReadRange("", "", keys_only=True, lease=session))
         keys = [bytes_of(pair.key) for pair in (await collect(cursor, first)).pairs]
     return wire.LeaseTimeToLiveResponse(
-        header=await caller.header(), ID=request.ID, TTL=left_s, grantedTTL=sessions[0].ttl_ms // 1000, keys=keys
+        header=await caller.header(), ID=request.ID, TTL=remaining_s, grantedTTL=sessions[0].ttl_ms // 1000, keys=keys
     )
 
 

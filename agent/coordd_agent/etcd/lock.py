@@ -49,33 +49,33 @@ async def claim(caller: Caller, name: bytes, lease: int, value: bytes) -> Claim:
     prefix = key_of(name + b"/")
     lease = lease or await grant(caller, OWN_LEASE_S)
     key = f"{prefix}{lease & (1 << 64) - 1:x}"
-    free = (Compare(key, "create", "=", 0),)
-    putting = asyncio.ensure_future(
-        caller.change(Choice(free, (Put(key, value, session_of(lease)),), (ReadRange(key),)))
+    is_absent = (Compare(key, "create", "=", 0),)
+    put_task = asyncio.ensure_future(
+        caller.change(Choice(is_absent, (Put(key, value, session_of(lease)),), (ReadRange(key),)))
     )
     try:
-        outcome = await asyncio.shield(putting)
+        outcome = await asyncio.shield(put_task)
         txn_result = expect(outcome.result, Chosen)
         if txn_result.succeeded:
-            mine = Claim(key, lease, outcome.revision)
+            own_claim = Claim(key, lease, outcome.revision)
         else:
-            (there,) = expect(txn_result.results[0], Range).pairs
-            mine = Claim(key, lease, there.create_index)
-            if value != there.value:
-                await change(caller, mine, Put(key, value, session_of(lease)))
-        while (before := await _before(caller, prefix, mine)) is not None:
-            await _gone(caller, before)
+            (existing,) = expect(txn_result.results[0], Range).pairs
+            own_claim = Claim(key, lease, existing.create_index)
+            if value != existing.value:
+                await change(caller, own_claim, Put(key, value, session_of(lease)))
+        while (predecessor := await _before(caller, prefix, own_claim)) is not None:
+            await _gone(caller, predecessor)
     except asyncio.CancelledError:
         caller.allow_more()
-        await asyncio.shield(asyncio.ensure_future(_forget(caller, putting, key, lease)))
+        await asyncio.shield(asyncio.ensure_future(_forget(caller, put_task, key, lease)))
         raise
-    return mine
+    return own_claim
 
 
 async def change(caller: Caller, mine: Claim, operation: Put | DeleteRange) -> bool:
     """Change the claim's key, if the claim still exists. Returns whether it does."""
-    still = (Compare(mine.key, "create", "=", mine.created),)
-    return expect((await caller.change(Choice(still, (operation,)))).result, Chosen).succeeded
+    still_exists = (Compare(mine.key, "create", "=", mine.created),)
+    return expect((await caller.change(Choice(still_exists, (operation,)))).result, Chosen).succeeded
 
 
 async def withdraw(caller: Caller, mine: Claim) -> bool:
@@ -119,20 +119,20 @@ async def _forget(caller: Caller, putting: "asyncio.Task[KvOutcome]", key: str, 
         if expect(outcome.result, Chosen).succeeded:
             await withdraw(caller, Claim(key, lease, outcome.revision))
     except CoorddError:
-        return  # the key ends with its lease
+        return  # the key is deleted when its lease expires
 
 
 def beneath(prefix: str) -> tuple[str, str | None]:
     """Return the range of all claims to one lock."""
-    return range_of(bytes_of(prefix), bytes_of(prefix[:-1]) + b"0")  # the character behind the slash
+    return range_of(bytes_of(prefix), bytes_of(prefix[:-1]) + b"0")  # "0" follows "/" in ASCII
 
 
 # --- the services -------------------------------------------------------------------------------------------------------
 
 
 async def _lock(caller: Caller, request: Message) -> Message:
-    mine = await claim(caller, request.name, request.lease, b"")
-    return wire.LockResponse(header=await caller.header(), key=bytes_of(mine.key))
+    own_claim = await claim(caller, request.name, request.lease, b"")
+    return wire.LockResponse(header=await caller.header(), key=bytes_of(own_claim.key))
 
 
 async def _unlock(caller: Caller, request: Message) -> Message:
@@ -141,8 +141,10 @@ async def _unlock(caller: Caller, request: Message) -> Message:
 
 
 async def _campaign(caller: Caller, request: Message) -> Message:
-    mine = await claim(caller, request.name, request.lease, request.value)
-    leader = wire.LeaderKey(name=request.name, key=bytes_of(mine.key), rev=mine.created, lease=mine.lease)
+    own_claim = await claim(caller, request.name, request.lease, request.value)
+    leader = wire.LeaderKey(
+        name=request.name, key=bytes_of(own_claim.key), rev=own_claim.created, lease=own_claim.lease
+    )
     return wire.CampaignResponse(header=await caller.header(), leader=leader)
 
 
@@ -154,8 +156,8 @@ async def _leader(caller: Caller, request: Message) -> Message:
 
 
 async def _proclaim(caller: Caller, request: Message) -> Message:
-    mine = _own(request)
-    if not await change(caller, mine, Put(mine.key, request.value, session_of(mine.lease))):
+    own_claim = _own(request)
+    if not await change(caller, own_claim, Put(own_claim.key, request.value, session_of(own_claim.lease))):
         raise EtcdError(UNKNOWN, "election: not leader")
     return wire.ProclaimResponse(header=await caller.header())
 
@@ -166,14 +168,14 @@ async def _resign(caller: Caller, request: Message) -> Message:
 
 
 async def _observe(caller: Caller, requests: AsyncIterator[Message]) -> AsyncIterator[Message]:
-    """Send each new leader of an election, and each value that a leader pro"""
+    """Stream each new leader of an election, and each value that a leader proclaims."""
     request = await anext(requests)
-    shown, prefix = 0, key_of(request.name + b"/")
+    sent_revision, prefix = 0, key_of(request.name + b"/")
     while True:
         caller.allow_more()
         leader, revision = await first(caller, request.name)
-        if leader is not None and leader.modify_index != shown:
-            shown = leader.modify_index
+        if leader is not None and leader.modify_index != sent_revision:
+            sent_revision = leader.modify_index
             yield wire.LeaderResponse(header=await caller.header(revision), kv=key_value(leader))
         await next_change(caller, ListKvEvents(*beneath(prefix), revision))
 

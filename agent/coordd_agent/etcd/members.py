@@ -122,11 +122,11 @@ async def _alarm(caller: Caller, request: Message) -> Message:
     """Return an alarm if the leader's disk is full. This needs no permission, as `etcdctl endpoint
     health` asks for it."""
     await caller.cluster.look(now=True)
-    wanted = request.alarm in (value_of("AlarmType", "NONE"), value_of("AlarmType", "NOSPACE"))
-    if request.action != value_of("AlarmAction", "GET") or not wanted or not caller.cluster.state.disk_full:
+    includes_nospace = request.alarm in (value_of("AlarmType", "NONE"), value_of("AlarmType", "NOSPACE"))
+    if request.action != value_of("AlarmAction", "GET") or not includes_nospace or not caller.cluster.state.disk_full:
         return wire.AlarmResponse(header=await caller.header())
-    full = wire.AlarmMember(memberID=caller.cluster.leader, alarm=value_of("AlarmType", "NOSPACE"))
-    return wire.AlarmResponse(header=await caller.header(), alarms=[full])
+    alarm = wire.AlarmMember(memberID=caller.cluster.leader, alarm=value_of("AlarmType", "NOSPACE"))
+    return wire.AlarmResponse(header=await caller.header(), alarms=[alarm])
 
 
 async def _defragment(caller: Caller, request: Message) -> Message:
@@ -149,8 +149,11 @@ async def _hash_of_all(caller: Caller, request: Message) -> Message:
 
 
 async def _hash_of_keys(caller: Caller, request: Message) -> Message:
-    """Hash the keys at a revision, or at the current one for 0. If one range can't read all keys (the
-    caller lacks permission, groups hold some, or the history is off), 0 gets the hash of the state."""
+    """Hash the keys at a revision, where 0 means the current one.
+
+    For revision 0, fall back to the state hash if a single range read cannot cover all keys: the
+    caller lacks permission, some keys are in other Raft groups, or the history is disabled.
+    """
     header, digest, compacted = await _hash(caller)
     revision = max(request.revision, 0)
     try:
@@ -190,20 +193,21 @@ checksum."""
 async def _snapshot(caller: Caller, requests: AsyncIterator[Message]) -> AsyncIterator[Message]:
     """Send the state as an archive for `coordctl backup restore`."""
 
-    async def ask(one: ClientRequest[Any]) -> Any:
+    async def ask(request: ClientRequest[Any]) -> Any:
         caller.allow_more()
-        return one.result(await caller.ask(one.body))
+        return request.result(await caller.ask(request.body))
 
     with tempfile.TemporaryFile() as spool, tempfile.TemporaryFile() as packed:
         writer = ArchiveWriter(spool)
         info = await follow_async(save(writer), ask)
         await caller.note()
-        left = await asyncio.to_thread(_pack, writer, info, packed)
-        # There are at least two pieces, because clients read on only while `remaining_bytes` is above 0.
-        size = min(_PIECE, left // 2)
-        while piece := await asyncio.to_thread(packed.read, size):
-            left -= len(piece)
-            yield wire.SnapshotResponse(remaining_bytes=left, blob=piece)
+        remaining = await asyncio.to_thread(_pack, writer, info, packed)
+        # Send at least two chunks, because clients keep reading only while `remaining_bytes` is
+        # above 0.
+        size = min(_PIECE, remaining // 2)
+        while chunk := await asyncio.to_thread(packed.read, size):
+            remaining -= len(chunk)
+            yield wire.SnapshotResponse(remaining_bytes=remaining, blob=chunk)
 
 
 def _pack(writer: ArchiveWriter, info: ArchiveInfo, packed: IO[bytes]) -> int:

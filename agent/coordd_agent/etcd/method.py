@@ -30,7 +30,7 @@ class Method(NamedTuple):
     request: str
     """Name of the request message in `proto/`."""
     run: Any
-    """The function, a `Unary` or a `Streaming` one."""
+    """The handler: a `Unary` or `Streaming` function."""
     is_stream: bool = False
     seconds: float = REQUEST_S
     """Timeout. A client can set a shorter one."""

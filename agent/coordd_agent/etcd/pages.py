@@ -42,7 +42,7 @@ class Page(NamedTuple):
     found: KvEvents
     events: tuple[Event, ...]
     cluster: int = 0
-    """The group in which the keys live, see `client.routing.cluster_of`."""
+    """The Raft group that stores the keys (`client.routing.cluster_of`)."""
 
 
 class _SharedPage:
@@ -66,7 +66,7 @@ class Pages:
         return bool(self._asked)
 
     async def next(self, body: Read, token: str, budget_s: float) -> Page:
-        """Return the next page of changes, and wait until there are any. Raises: CoorddError."""
+        """Block until there are changes, and return the next page. Raises: CoorddError."""
         key = body, token
         if (shared := self._asked.get(key)) is not None and shared.page.done():
             await self._judge(body, token, budget_s)
@@ -85,8 +85,8 @@ class Pages:
     async def _judge(self, body: Read, token: str, budget_s: float) -> None:
         """Authorize the token again before it gets a cached page. Raises: CoorddError."""
         assert isinstance(body.query, ListKvEvents)
-        now = replace(body.query, revision=BEHIND_ALL, place=0, previous=False)
-        await self._requests.ask(Read(now), token, budget_s)
+        probe = replace(body.query, revision=BEHIND_ALL, place=0, previous=False)
+        await self._requests.ask(Read(probe), token, budget_s)
 
     async def _ask(self, body: Read, token: str, budget_s: float) -> Page:
         try:
@@ -128,10 +128,10 @@ class Pages:
 
 def _event(event: KvEvent) -> Event:
     if event.deleted:
-        shown = {"type": _DELETE, "kv": {"key": bytes_of(event.pair.key), "mod_revision": event.revision}}
+        fields = {"type": _DELETE, "kv": {"key": bytes_of(event.pair.key), "mod_revision": event.revision}}
     else:
-        shown = {"kv": key_value(event.pair)}
+        fields = {"kv": key_value(event.pair)}
     if event.previous is not None:
-        shown["prev_kv"] = key_value(event.previous)
-    response = wire.WatchResponse(events=[shown])
+        fields["prev_kv"] = key_value(event.previous)
+    response = wire.WatchResponse(events=[fields])
     return Event(_DELETE if event.deleted else _PUT, event.revision, response.SerializeToString())

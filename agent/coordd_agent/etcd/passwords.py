@@ -33,7 +33,7 @@ class Passwords:
         self._busy = False
         self._places = Quota("passwords", MAX_AT_ONCE, "passwords at once")
         self._waiting: OrderedDict[str, OrderedDict[str, deque[asyncio.Future[None]]]] = OrderedDict()
-        """Waiting requests by host and user, in the order of their turns."""
+        """Waiting requests by host and user, in round-robin order."""
         self._key = secrets.token_bytes(32)
         self._proven: OrderedDict[bytes, str] = OrderedDict()
 
@@ -42,8 +42,8 @@ class Passwords:
         client's address. Raises: BusyError."""
         if not password:
             return secrets.token_urlsafe(32)
-        if (known := self._proven.get(self._digest(salt, user, password))) is not None:
-            return known
+        if (cached := self._proven.get(self._digest(salt, user, password))) is not None:
+            return cached
         await self._turn(host, user)
         work = asyncio.ensure_future(asyncio.to_thread(derived, salt, user, password))
         work.add_done_callback(self._next)  # even if the request was cancelled
@@ -67,29 +67,29 @@ class Passwords:
             await self._wait(host, user)
 
     async def _wait(self, host: str, user: str) -> None:
-        turns = self._waiting.setdefault(host, OrderedDict()).setdefault(user, deque())
-        turn = asyncio.get_running_loop().create_future()
-        turns.append(turn)
+        waiters = self._waiting.setdefault(host, OrderedDict()).setdefault(user, deque())
+        waiter = asyncio.get_running_loop().create_future()
+        waiters.append(waiter)
         try:
-            await turn
+            await waiter
         except asyncio.CancelledError:
-            if not turn.cancelled():  # the turn had just come: pass it on
+            if not waiter.cancelled():  # cancelled just after being woken: wake the next waiter
                 self._next()
-            elif turn in turns:
-                turns.remove(turn)
+            elif waiter in waiters:
+                waiters.remove(waiter)
             raise
 
     def _next(self, done: object = None) -> None:
         while self._waiting:
             host, users = self._waiting.popitem(last=False)
-            user, turns = users.popitem(last=False)
-            turn = turns.popleft() if turns else None
-            if turns:
-                users[user] = turns
+            user, waiters = users.popitem(last=False)
+            waiter = waiters.popleft() if waiters else None
+            if waiters:
+                users[user] = waiters
             if users:
                 self._waiting[host] = users
-            if turn is not None and not turn.done():
-                turn.set_result(None)
+            if waiter is not None and not waiter.done():
+                waiter.set_result(None)
                 return
         self._busy = False
 
@@ -101,11 +101,11 @@ _PLAIN, _ESCAPED = "etcd-", "etcd_"
 
 
 def policy_of(role: str) -> str:
-    """Return a name without slashes and spaces: `etcd-web` for the role `web`, and
-    `etcd_team_2Fweb` for `team/web`."""
+    """Return the policy name for a role, escaping slashes and spaces: `etcd-web` for the role
+    `web`, and `etcd_team_2Fweb` for `team/web`."""
     if re.fullmatch(r"[A-Za-z0-9._-]+", role):
         return _PLAIN + role
-    return _ESCAPED + re.sub(rb"[^A-Za-z0-9.-]", lambda found: b"_%02X" % ord(found[0]), role.encode()).decode()
+    return _ESCAPED + re.sub(rb"[^A-Za-z0-9.-]", lambda match: b"_%02X" % ord(match[0]), role.encode()).decode()
 
 
 def role_of(policy: str) -> str:
@@ -114,11 +114,11 @@ def role_of(policy: str) -> str:
         return policy.removeprefix(_PLAIN)
     if not policy.startswith(_ESCAPED):
         return ""
-    name = re.sub(rb"_([0-9A-F]{2})", lambda found: bytes((int(found[1], 16),)), policy[len(_ESCAPED) :].encode())
+    name = re.sub(rb"_([0-9A-F]{2})", lambda match: bytes((int(match[1], 16),)), policy[len(_ESCAPED) :].encode())
     role = name.decode(errors="replace")
     return role if policy_of(role) == policy else ""
 
 
 def role_names(policies: Iterable[str]) -> list[str]:
-    """Return the names of the policies that are roles, in order."""
+    """Return the sorted role names for the policies that represent roles."""
     return sorted(filter(None, map(role_of, policies)))

@@ -15,7 +15,8 @@ _CHECKS: dict[str, tuple[str, ...]] = {
     "/readyz": (_SERIALIZABLE, _LINEARIZABLE),
     "/readyz/serializable_read": (_SERIALIZABLE,),
     "/readyz/linearizable_read": (_LINEARIZABLE,),
-    # An agent has no data of its own and is never a learner, and its restart would not bring servers back.
+    # An agent stores no data and is never a learner, and restarting it would not fix unreachable
+    # servers.
     "/readyz/data_corruption": (),
     "/readyz/non_learner": (),
     "/livez": (),
@@ -33,7 +34,8 @@ class Probes:
 
     cluster: Backend
     others: Answers | None
-    """None refuses other requests: the client lacks a certificate."""
+    """Handles all other requests. If None, they are rejected because the client has no
+    certificate."""
 
     def answer(self, incoming: Incoming) -> Promised:
         path = incoming.path.decode("latin-1")

@@ -105,8 +105,8 @@ async def collect(cursor: Cursor, first: Range, order: Order | None = None) -> R
         pairs += page.pairs
         seen, more = seen + len(page.pairs), page.more
         if order is not None and order.limit:
-            pairs, before = order.of(pairs), pairs
-            held.leave(_size(before) - _size(pairs))
+            pairs, untrimmed = order.of(pairs), pairs
+            held.leave(_size(untrimmed) - _size(pairs))
     if order is None:
         return Range(tuple(pairs), first.count, more)
     pairs = order.of(pairs)

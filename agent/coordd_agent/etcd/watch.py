@@ -1,8 +1,7 @@
-"""etcd's Watch service: sends the changes of ranges in their order, from any revision that the
-history still has.
+"""etcd's Watch service: streams the changes to key ranges in order, from any uncompacted revision.
 
-A watch keeps nothing but its position. It asks for the changes after that, sends them, and asks
-again when the client has taken them. So a slow client delays only its own stream.
+A watch stores only its position. It reads the changes after that position, sends them, and reads
+again once the client has consumed them. So a slow client delays only its own stream.
 
 A progress response with the revision R applies to all watches of its stream: clients resume each of
 them at R + 1. So every event up to R must precede the response, and no later event may. Watches
@@ -84,7 +83,7 @@ async def follow(caller: Caller, query: ListKvEvents, wait_ms: int = WAIT_MS) ->
             raise CompactedError("the keys are in another cluster now", str(page.found.revision))
         cluster, cluster_id = page.cluster, page.found.cluster or cluster_id
         yield page
-        # A watch that begins at a future revision keeps that position. So does one that asks a server that lags behind.
+        # Never move backwards: the watch may start at a future revision, or the server may lag.
         if page.found.revision >= query.revision:
             query = replace(query, revision=page.found.revision, place=page.found.place)
         index = 0 if page.found.more else max(1, page.found.revision)
@@ -160,7 +159,7 @@ class _Watch:
         self.task.add_done_callback(lambda _: self._advanced.set())
 
     async def _run(self) -> None:
-        waiting: list[Event] = []
+        pending: list[Event] = []
         try:
             wait_ms = min(WAIT_MS, int(self._progress_s * 1000)) if self._progress_s < math.inf else WAIT_MS
             async for page in follow(self._stream.caller, self.query, wait_ms):
@@ -168,8 +167,8 @@ class _Watch:
                     raise CompactedError("the watch begins before the compaction", str(self._compacted))
                 if page.found.revision < self.query.revision:
                     continue  # a progress notification must not name a revision in the future
-                waiting += self._wanted(page.events)
-                await self._send(waiting, max(self.position, _complete_revision(page.found)))
+                pending += self._wanted(page.events)
+                await self._send(pending, max(self.position, _complete_revision(page.found)))
         except CompactedError as error:
             await self._stream.close(self, compact_revision=int(error.hint or 0))
         except RequestError as error:
@@ -181,8 +180,8 @@ class _Watch:
         return [event for event in events if event.type not in self._filters] if self._filters else events
 
     async def _send(self, waiting: list[Event], revision: Index) -> None:
-        """Send the events up to `revision` and remove them from `waiting`. If there are none, send a
-        progress notification when it is due."""
+        """Send the events up to `revision` and remove them from `pending`. If there are none, send
+        a progress notification when it is due."""
         while (waiting and waiting[0].revision <= revision) or time.monotonic() >= self._progress_at:
             header = await self._stream.header()
             barrier = self.timeline.barrier
@@ -292,9 +291,9 @@ class _Stream:
         self.start(lambda: self._read(requests))
         try:
             while not isinstance(entry := await self._queue.get(), Exception):
-                responses, taken = entry
-                if not taken.cancelled():
-                    taken.set_result(None)
+                responses, dequeued = entry
+                if not dequeued.cancelled():
+                    dequeued.set_result(None)
                 for response in responses:
                     yield response
             raise entry
@@ -322,9 +321,9 @@ class _Stream:
         No other response gets between them: etcd's Go client drops the responses of other watches
         while it collects fragments.
         """
-        taken = asyncio.get_running_loop().create_future()
-        self._queue.put_nowait((responses, taken))
-        return taken
+        dequeued = asyncio.get_running_loop().create_future()
+        self._queue.put_nowait((responses, dequeued))
+        return dequeued
 
     async def header(self, revision: Index | None = None) -> Message:
         return await self._retry(lambda: self.caller.header(revision))
@@ -384,34 +383,36 @@ class _Stream:
 
     async def _create(self, request: Message) -> None:
         try:
-            number = self._number(request.watch_id)
+            watch_id = self._number(request.watch_id)
             if request.range_end and request.range_end != ALL and request.range_end <= request.key:
                 raise EtcdError(0, "mvcc: watcher range is empty")
             key, end = range_of(request.key or ALL, request.range_end)
             result = await self._retry(lambda: self.caller.find(ListKvEvents(key, end, BEHIND_ALL)))
-            now = expect(result.value, KvEvents)
+            current = expect(result.value, KvEvents)
         except (CoorddError, EtcdError) as error:
             reason = await self.refusal(request, error)
             await self._send(await self.header(), _NO_WATCH, created=True, canceled=True, cancel_reason=reason)
             return
         await self.caller.note(request)
-        self.caller.cluster.saw(now.revision)
-        header = await self.header(now.revision)
-        created = wire.WatchResponse(header=header, watch_id=number, created=True)
-        if (now.restored or cluster_of(result.index)) and request.start_revision > now.revision + 1:
-            # The cluster was restored from an archive, or the keys have moved to a group. The client knows this revision from
-            # before. Any key may differ.
-            compacted = wire.WatchResponse(header=header, watch_id=number, canceled=True, compact_revision=now.revision)
+        self.caller.cluster.saw(current.revision)
+        header = await self.header(current.revision)
+        created = wire.WatchResponse(header=header, watch_id=watch_id, created=True)
+        if (current.restored or cluster_of(result.index)) and request.start_revision > current.revision + 1:
+            # The cluster was restored from an archive, or the keys moved to another Raft group. The
+            # client's revision predates that, so any key may differ.
+            compacted = wire.WatchResponse(
+                header=header, watch_id=watch_id, canceled=True, compact_revision=current.revision
+            )
             await self.enqueue([created, compacted])
             return
-        timeline = next((known for known in self._timelines if known.includes(result)), None)
+        timeline = next((candidate for candidate in self._timelines if candidate.includes(result)), None)
         if timeline is None:
-            self._timelines.append(timeline := _Timeline(cluster_of(result.index), now.cluster))
+            self._timelines.append(timeline := _Timeline(cluster_of(result.index), current.cluster))
         await timeline.wait_for_no_barrier()
-        timeline.sent = max(timeline.sent, now.revision)
-        behind = request.start_revision - 1 if request.start_revision > 0 else now.revision
-        query = ListKvEvents(key, end, behind, previous=request.prev_kv)
-        self._watches[number] = _Watch(self, number, request, query, timeline, now.compacted)
+        timeline.sent = max(timeline.sent, current.revision)
+        position = request.start_revision - 1 if request.start_revision > 0 else current.revision
+        query = ListKvEvents(key, end, position, previous=request.prev_kv)
+        self._watches[watch_id] = _Watch(self, watch_id, request, query, timeline, current.compacted)
         await self.enqueue([created])
 
     def _number(self, wanted: int) -> int:
@@ -470,10 +471,10 @@ class _Stream:
             timeline.sent = revision
             started = [watch.number for watch in self._watches_on(timeline) if watch.query.revision <= revision]
             if len(started) == len(self._watches):
-                taken = self.enqueue(repeat(wire.WatchResponse(header=header, watch_id=_NO_WATCH), count))
+                dequeued = self.enqueue(repeat(wire.WatchResponse(header=header, watch_id=_NO_WATCH), count))
             else:  # the revision is wrong for watches of other clusters, and for those that start later
-                taken = self.enqueue(wire.WatchResponse(header=header, watch_id=number) for number in started)
-        await taken
+                dequeued = self.enqueue(wire.WatchResponse(header=header, watch_id=number) for number in started)
+        await dequeued
         return True
 
     async def _current_revision(self, watch: _Watch) -> tuple[Index, Consistency] | None:
@@ -497,9 +498,9 @@ class _Stream:
     async def _catch_up(self, timeline: _Timeline, revision: Index, consistency: Consistency) -> bool:
         """Wait until all watches of one cluster are at `revision`, including those created meanwhile.
         Return False if that is not possible now."""
-        while behind := [watch for watch in self._watches_on(timeline) if watch.position < revision]:
-            for first in range(0, len(behind), _PARALLEL_READS):
-                batch = behind[first : first + _PARALLEL_READS]
+        while lagging := [watch for watch in self._watches_on(timeline) if watch.position < revision]:
+            for first in range(0, len(lagging), _PARALLEL_READS):
+                batch = lagging[first : first + _PARALLEL_READS]
                 if not all(await asyncio.gather(*(watch.reach(revision, consistency) for watch in batch))):
                     return False
         return True

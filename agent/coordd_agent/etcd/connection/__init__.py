@@ -1,1 +1,1 @@
-"""gRPC over HTTP/2, and the gateway with JSON."""
+"""Transports of the etcd API: gRPC over HTTP/2, and the JSON gateway."""

@@ -31,7 +31,7 @@ class JsonGateway:
     """Answers requests to the JSON gateway. Implements `http.connection.protocol.Answers`."""
 
     def __init__(self, cluster: Backend, methods: Mapping[str, Method], browsers: Browsers) -> None:
-        """Serve `methods`, which are given by their paths."""
+        """`methods` maps each gateway path to its method."""
         self._cluster = cluster
         self._methods = methods
         self._browsers = browsers
@@ -80,8 +80,8 @@ class JsonGateway:
             return _failed(caller.status(error))
 
     async def _stream(self, method: Method, caller: Caller, incoming: Incoming) -> Reply:
-        """Answer a streaming method. The HTTP status follows from the first response; later errors
-        become lines."""
+        """Serve a streaming method. The first response determines the HTTP status; a later error is
+        sent as a line of the body."""
         responses = method.run(caller, _each(read_all(method.request, incoming.body)))
         try:
             await caller.require_admission()
@@ -111,11 +111,11 @@ async def _chunked(first: Chunk, held: Held) -> AsyncGenerator[bytes]:
 
 
 async def _each(requests: Iterator[Message]) -> AsyncIterator[Message]:
-    """Pass on the requests of a body one by one. Raises: EtcdError if one can't be read."""
+    """Yield the requests in a body. Raises: EtcdError if a request is malformed."""
     try:
         for request in requests:
             yield request
-            await asyncio.sleep(0)  # there may be thousands
+            await asyncio.sleep(0)  # yield to the event loop: a body may hold thousands of requests
     except JsonFormError as error:
         raise EtcdError(UNKNOWN, str(error)) from error
 

@@ -42,7 +42,7 @@ class Calls:
     """Starts a call for each new stream."""
 
     def __init__(self, cluster: Backend, methods: Mapping[str, Method], answers: Answers) -> None:
-        """`answers` gets all requests that are not gRPC."""
+        """`answers` handles all non-gRPC requests."""
         self.cluster = cluster
         self.methods = methods
         self.answers = answers
@@ -61,7 +61,7 @@ class GrpcCall:
     def __init__(self, stream: Stream, calls: Calls) -> None:
         self._stream = stream
         self._part = bytearray()
-        """The beginning of a message that is not complete."""
+        """Received bytes that do not form a complete message yet."""
         self._messages: deque[bytes] = deque()
         self._ended = False
         self._news: asyncio.Event | None = None
@@ -76,7 +76,8 @@ class GrpcCall:
             or (calls.cluster.token_of(stream.user) if stream.user else "")
         )
         self._needs_leader = stream.headers.get("hasleader") == "true"
-        """Whether the call fails without a leader, so that the client goes to another endpoint."""
+        """Whether the call fails without a leader, so that the client fails over to another
+        endpoint."""
         self._leaderless: asyncio.Task[None] | None = None
         host = other_host(stream.address)
         self._held = stream.held = calls.cluster.hold(self._token, host)
@@ -124,7 +125,7 @@ class GrpcCall:
             self._stream.allow_all()
 
     async def _requests(self, kind: str) -> AsyncIterator[Message]:
-        """Return the requests of a streaming call as they come. Raises: EtcdError."""
+        """Yield the requests of a streaming call as they arrive. Raises: EtcdError."""
         while True:
             while self._messages:
                 data = self._messages.popleft()
@@ -133,7 +134,7 @@ class GrpcCall:
                 if len(self._messages) < MAX_WAITING:
                     self._stream.allow_all()
                 yield message
-                await asyncio.sleep(0)  # let others work: thousands of messages may come at once
+                await asyncio.sleep(0)  # yield to the event loop: thousands of messages may arrive at once
             if self._ended:
                 return
             self._news = asyncio.Event()
@@ -145,7 +146,7 @@ class GrpcCall:
         loop = asyncio.get_running_loop()
         self._task = loop.create_task(self._led(work) if self._needs_leader else work)
         if self._needs_leader:
-            self._task.add_done_callback(lambda _: work.close())  # `_led` may never start it
+            self._task.add_done_callback(lambda _: work.close())  # in case `_run_if_leader` never awaits it
         if self._needs_leader and self._method is not None and (self._method.is_stream or self._method.waits):
             self._leaderless = loop.create_task(self._cluster.health.lost())
             self._leaderless.add_done_callback(self._without_leader)
@@ -167,9 +168,9 @@ class GrpcCall:
 
     def _seconds(self, method: Method) -> float:
         """Return the call's timeout: the smaller of the client's and the method's."""
-        if (named := self._stream.headers.get("grpc-timeout")) is None:
+        if (timeout_header := self._stream.headers.get("grpc-timeout")) is None:
             return method.seconds
-        parsed = re.fullmatch(r"(\d{1,8})([HMSmun])", named)
+        parsed = re.fullmatch(r"(\d{1,8})([HMSmun])", timeout_header)
         return min(method.seconds, int(parsed[1]) * _UNITS[parsed[2]]) if parsed else method.seconds
 
     async def _run(self, method: Method) -> None:
@@ -221,10 +222,10 @@ class GrpcCall:
         if len(framed) <= MAX_MESSAGE_BYTES:
             self._send(framed)
             return
-        counted = min(len(framed), self._cluster.memory.maximum // 2)
-        self._held.take(counted)
+        charged = min(len(framed), self._cluster.memory.maximum // 2)
+        self._held.take(charged)
         await self._send_slices(framed)
-        self._held.leave(counted)
+        self._held.leave(charged)
 
     async def _send_slices(self, data: bytes) -> None:
         """Send a part of a message as fast as the client reads it. Raises: BusyError."""
@@ -234,7 +235,7 @@ class GrpcCall:
             await self._stream.sent()
 
     def _send(self, data: bytes) -> None:
-        """Send data, after the headers if it is the first. Raises: BusyError."""
+        """Send data, preceded by the headers on the first call. Raises: BusyError."""
         self._stream.send(data, b"" if self._begun else _HEAD)
         self._begun = True
 
@@ -265,13 +266,13 @@ async def admit(caller: Caller, method: Method) -> None:
 
 
 def too_large(size: int) -> EtcdError:
-    """Count a request above the size limit, and return its error."""
+    """Record that a request exceeded the size limit, and return the error."""
     record_refusal("request_bytes", f"request exceeds {MAX_MESSAGE_BYTES} bytes")
     return EtcdError(EXHAUSTED, f"grpc: received message larger than max ({size} vs. {MAX_MESSAGE_BYTES})")
 
 
 def _framed(message: bytes) -> bytes:
-    """Return a message as gRPC sends it, without compression."""
+    """Add gRPC's length prefix to an uncompressed message."""
     return b"\0" + len(message).to_bytes(4, "big") + message
 
 

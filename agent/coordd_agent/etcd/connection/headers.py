@@ -22,8 +22,8 @@ class Headers:
 
     def read(self, block: bytes) -> Mapping[str, str]:
         """Return the headers by name. Raises: hpack.HPACKError, UnicodeDecodeError."""
-        if (known := self._known.get(block)) is not None:
-            return known
+        if (cached := self._known.get(block)) is not None:
+            return cached
         newest, size = self._table()
         headers = {str(name): str(value) for name, value in self._decoder.decode(block)}
         newest_now, size_now = self._table()

@@ -1,19 +1,20 @@
-"""The part of HTTP/2 that a gRPC server needs: the frames, streams and windows of one connection.
+"""The subset of HTTP/2 that a gRPC server needs: frames, streams and flow control on one
+connection.
 
 The package `hpack` decodes headers. The package `h2` could do the rest, but a call would take six
 times as much CPU time, as it does with `grpcio` (agent/DESIGN.md has the benchmarks).
 
-The agent limits what a client can send: the size of headers and frames, and the data on each stream
-(`stream.py`). Streams have no limit by number; each counts against the API's memory quota. Clients
-that know of such a limit would hold back further calls for as long as their watches last.
+The agent limits the size of headers and frames, and the data on each stream (`stream.py`). It does
+not limit the number of streams, because clients would then block new calls for as long as their
+watches last. Instead, each stream is charged to the API's memory quota.
 
 Backpressure keeps a busy client below that quota. The connection stops reading
 
 - while the client does not read its replies,
 - while it has a large backlog of unanswered calls, and
-- for one loop iteration after `FRAMES_PER_TURN`, so a flood of resets delays only itself.
+- for one loop iteration after `FRAMES_PER_ITERATION`, so a flood of resets delays only its sender.
 
-While memory is scarce, only a few large requests at a time get flow-control window.
+While memory is scarce, only a few large requests at a time receive window updates.
 """
 
 import asyncio
@@ -47,13 +48,13 @@ from coordd_agent.limits import record_refusal
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 STREAM_BYTES = 4 * 1024
-"""Memory that is counted for each stream, besides its headers and data."""
+"""Memory charged for each stream, in addition to its headers and data."""
 MAX_BACKLOG, MAX_BACKLOG_IF_SCARCE = 1024, 16
 """Unanswered calls at which a connection stops reading, normally and while memory is scarce."""
 _BACKLOG_BYTES = 16 * 1024
 """Each multiple of this request size adds one to a call's backlog weight."""
 MAX_UPLOADS = 8
-"""Unary requests of a connection that get more than their first window while memory is scarce."""
+"""Maximum unary requests per connection that receive window updates while memory is scarce."""
 MAX_RANGES = 128
 """Maximum concurrent range calls per connection; further ones wait, because responses would pile up
 at a slow client. This many maximum-size values fit in the memory quota."""
@@ -88,7 +89,7 @@ class Http2(asyncio.Protocol):
     ) -> None:
         self.address = self.user = ""
         self.deadline = math.inf
-        """When the server is to call `expire`, by the monotonic clock."""
+        """Monotonic time at which the server must call `expire`."""
         self.crowded: Reply | None = None
         """The error reply if the connection limit is exceeded. The connection is then closed
         immediately."""
@@ -110,7 +111,7 @@ class Http2(asyncio.Protocol):
         """Stream, flags and content of a header block that continues in the next frame."""
         self._streams: dict[int, Stream] = {}
         self._blocked: dict[int, Stream] = {}
-        """The streams with data that waits for flow control, in the order of their turns."""
+        """Streams blocked by flow control, in round-robin order."""
         self._backlog: dict[int, int] = {}
         """The weight of each unanswered call, by stream."""
         self._backlog_weight = 0
@@ -120,7 +121,7 @@ class Http2(asyncio.Protocol):
         self._uploads: set[int] = set()
         self._queued_uploads: dict[int, Stream] = {}
         self._budget = FRAMES_PER_TURN
-        """How many more frames may be handled before other connections get a turn."""
+        """Frames that may still be handled before yielding to other connections."""
         self._is_paused = self._will_resume = False
         self._last = 0
         self._widened = self._settings_widened = False
@@ -128,7 +129,7 @@ class Http2(asyncio.Protocol):
         processed."""
         self._closed = False
         self._heard = self._pinged = 0.0
-        """When the client has last sent something, and when it was last sent a PING."""
+        """When data was last received, and when the last PING was sent."""
         self._received = 0
         self._out: list[bytes] = []
         """Frames that are written together at the end of this loop iteration. One system call per
@@ -164,10 +165,10 @@ class Http2(asyncio.Protocol):
             self._read(self._rest + data if self._rest else data)
             if self._widened:
                 self._flush_all()
-        except ConnectionFaultError as fault:
-            if fault.code == _CALM:
+        except ConnectionFaultError as error:
+            if error.code == _CALM:
                 record_refusal("header_bytes", f"headers exceed {MAX_HEAD_BYTES} bytes")
-            self.close(fault.code)
+            self.close(error.code)
         self._write_out()
 
     def pause_writing(self) -> None:
@@ -203,7 +204,7 @@ class Http2(asyncio.Protocol):
             asyncio.get_running_loop().call_soon(self._resume)
 
     def _resume(self) -> None:
-        """Handle the frames that were left over, and read from the socket again if that was all."""
+        """Handle the buffered frames, and resume reading unless backpressure still applies."""
         self._will_resume = False
         self._budget = FRAMES_PER_TURN
         self.data_received(b"")
@@ -238,13 +239,13 @@ class Http2(asyncio.Protocol):
         return False
 
     def _end_upload(self, stream: Stream) -> None:
-        """Pass the stream's turn on to the upload that has waited longest."""
+        """Release the stream's upload slot to the longest-waiting upload."""
         self._queued_uploads.pop(stream.id, None)
         self._uploads.discard(stream.id)
         if self._queued_uploads and len(self._uploads) < MAX_UPLOADS:
-            following = self._queued_uploads.pop(next(iter(self._queued_uploads)))
-            following.due = time.monotonic() + WHOLE_S
-            following.allow_all()
+            next_stream = self._queued_uploads.pop(next(iter(self._queued_uploads)))
+            next_stream.due = time.monotonic() + WHOLE_S
+            next_stream.allow_all()
 
     # --- frames -------------------------------------------------------------------------------------------------------
 
@@ -269,8 +270,8 @@ class Http2(asyncio.Protocol):
             end = position + 9 + size
             if len(data) < end:
                 break
-            stream = int.from_bytes(data[position + 5 : position + 9], "big") & MAX_WINDOW
-            self._frame(data[position + 3], data[position + 4], stream, data[position + 9 : end])
+            stream_id = int.from_bytes(data[position + 5 : position + 9], "big") & MAX_WINDOW
+            self._frame(data[position + 3], data[position + 4], stream_id, data[position + 9 : end])
             self._budget -= 1
             position = end
         self._rest = data[position:]
@@ -290,8 +291,8 @@ class Http2(asyncio.Protocol):
         elif kind == _CONTINUATION:
             if self._block is None:
                 raise ConnectionFaultError(_PROTOCOL_ERROR)
-            _, first, begun = self._block
-            self._head(number, first & END_STREAM | flags & END_HEADERS, begun + content)
+            _, first_flags, partial_block = self._block
+            self._head(number, first_flags & END_STREAM | flags & END_HEADERS, partial_block + content)
         else:
             _validate_control(kind, flags, number, len(content))
             if kind == _WINDOW:
@@ -340,7 +341,7 @@ class Http2(asyncio.Protocol):
         stream = self._streams[number] = Stream(self, number, headers)
         stream.receiver = self._on_request(stream)
         if number not in self._streams:
-            stream.receiver.gone()  # it has answered already
+            stream.receiver.gone()  # the receiver has already replied
             return
         try:
             if stream.held is not None:
@@ -396,12 +397,12 @@ class Http2(asyncio.Protocol):
 
     def _flush_in_turn(self) -> None:
         """Flush the blocked streams round-robin."""
-        for number, stream in list(self._blocked.items()):
+        for stream_id, stream in list(self._blocked.items()):
             if self.is_slow or self.window <= 0:
                 return
             stream.flush()
-            if number in self._blocked:
-                self._blocked[number] = self._blocked.pop(number)
+            if stream_id in self._blocked:
+                self._blocked[stream_id] = self._blocked.pop(stream_id)
 
     def _settings(self, content: bytes) -> None:
         self._has_settings = True
@@ -465,11 +466,11 @@ class Http2(asyncio.Protocol):
         self.finish(stream)
 
     def finish(self, stream: Stream) -> None:
-        """Forget a stream whose reply is complete."""
+        """Remove a stream whose reply is complete."""
         if stream.id in self._streams:
             self._forget(stream)
             if not stream.ended:
-                self.write(frame(_RESET, 0, stream.id, bytes(4)))  # no more is wanted
+                self.write(frame(_RESET, 0, stream.id, bytes(4)))  # NO_ERROR: tells the client to stop sending
         if stream.receiver is not None:
             stream.receiver.gone()
 
@@ -477,7 +478,7 @@ class Http2(asyncio.Protocol):
         if not self._streams and not self.is_slow:
             self.deadline = time.monotonic() + self._idle_s
 
-    # --- the end ------------------------------------------------------------------------------------------------------
+    # --- shutdown ----------------------------------------------------------------------------------------------------
 
     def close(self, code: int = 0) -> None:
         """Send GOAWAY with the last stream id and close the connection. Clients retry later streams
@@ -490,7 +491,8 @@ class Http2(asyncio.Protocol):
             self._transport.close()
 
     def expire(self) -> None:
-        """Close an idle connection, cut off a silent client, or check the streams."""
+        """Handle the deadline: close an idle connection, abort an unresponsive one, or check the
+        streams."""
         if self.is_slow or self._transport is None or self._transport.is_closing():
             self.abort()
         elif not self._streams:

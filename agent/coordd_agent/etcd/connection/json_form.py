@@ -29,7 +29,7 @@ MADE_AT_ONCE = 256
 _BOUNDS = {"int64": (-(1 << 63), 1 << 63), "uint64": (0, 1 << 64), "uint32": (0, 1 << 32)}
 _SPACE = re.compile(r"\s*")
 _SURROGATE = re.compile("[\ud800-\udfff]")
-"""Finds half of a surrogate pair. JSON can contain one, but it is not valid text."""
+"""Matches an unpaired surrogate, which is valid in JSON but not in Unicode."""
 _decoder = json.JSONDecoder()
 
 
@@ -38,16 +38,16 @@ class JsonFormError(ValueError):
 
 
 def to_json(message: Message) -> dict[str, Json]:
-    shown = _shown(message.DESCRIPTOR.name)
-    return {field.name: shown[field.name](value) for field, value in message.ListFields()}
+    encoders = _shown(message.DESCRIPTOR.name)
+    return {field.name: encoders[field.name](value) for field, value in message.ListFields()}
 
 
 async def to_json_in_turns(message: Message) -> Json:
     """Like `to_json`, but yield to the event loop periodically. Thousands of keys take a second."""
-    shown, converted = _shown(message.DESCRIPTOR.name), dict[str, Json]()
+    encoders, converted = _shown(message.DESCRIPTOR.name), dict[str, Json]()
     for field, value in message.ListFields():
         if field.message_type is None:
-            converted[field.name] = shown[field.name](value)
+            converted[field.name] = encoders[field.name](value)
         elif not isinstance(value, Sequence):
             converted[field.name] = await to_json_in_turns(value)
         elif any(inner.message_type is not None for inner in field.message_type.fields):
@@ -139,9 +139,9 @@ class _Reading:
         self._depth += 1
         if self._depth > DEEPEST:
             raise JsonFormError(f"{place} is nested more than {DEEPEST} messages deep")
-        known, arguments = _fields(kind), dict[str, Any]()
+        fields, arguments = _fields(kind), dict[str, Any]()
         for name, content in value.items():
-            field = known.get(name)
+            field = fields.get(name)
             if field is None or content is None:
                 continue  # as etcd does
             if not field.is_list:

@@ -20,7 +20,8 @@ FIRST_S = 10.0
 
 
 class FirstBytes(asyncio.Protocol):
-    """Reads the first bytes of a connection, and hands it over. Until then it counts as a connection itself."""
+    """Detects the protocol from a connection's first bytes, and hands the connection to its
+    handler. Until then, the detector counts against the connection limit."""
 
     def __init__(
         self,
@@ -59,11 +60,11 @@ class FirstBytes(asyncio.Protocol):
             return
         if self._transport is None:
             return
-        follower = self._follower(data.startswith(_HTTP2), may_probe_only=lacks_certificate(self._transport))
+        protocol = self._follower(data.startswith(_HTTP2), may_probe_only=lacks_certificate(self._transport))
         self._on_end(self)
-        self._transport.set_protocol(follower)
-        follower.connection_made(self._transport)
-        follower.data_received(data)
+        self._transport.set_protocol(protocol)
+        protocol.connection_made(self._transport)
+        protocol.data_received(data)
 
     def _follower(self, http2: bool, *, may_probe_only: bool) -> asyncio.Protocol:
         begin: Callable[[Stream], Receiver] = self._calls.begin

@@ -64,21 +64,21 @@ class Api:
     def server(
         self, listener: socket.socket, limits: HttpSettings, browsers: Browsers, certificates: Certificates | None
     ) -> HttpServer:
-        """Return a server for the API. `limits` are those for connections of the HTTP API."""
+        """Return the etcd API server. It uses the HTTP API's connection `limits`."""
         gateway = JsonGateway(
             self._cluster, {path: method for method in METHODS for path in method.path.split()}, browsers
         )
         answers = Probes(self._cluster, gateway)
         calls = Calls(self._cluster, {method.name: method for method in METHODS}, answers)
         tls = certificates.context if certificates is not None else None
-        speaks = partial(FirstBytes, calls, Probes(self._cluster, None))
+        protocol_factory = partial(FirstBytes, calls, Probes(self._cluster, None))
         return HttpServer(
             answers,
             for_etcd(limits),
             listener,
             tls,
             self._authorizers.is_management,
-            speaks,
+            protocol_factory,
             self._authorizers.accepted,
         )
 

@@ -37,8 +37,8 @@ class Receiver(Protocol):
     """Consumes the data of a stream: a gRPC call, or another HTTP request."""
 
     def received(self, data: bytes, ended: bool) -> None:
-        """Handle the next data. After the first window, the client sends more only after
-        `Stream.allow_all`."""
+        """Handle received data. Once the initial window is used up, the client sends more only
+        after `Stream.replenish_window`."""
         ...
 
     def gone(self) -> None:
@@ -47,7 +47,7 @@ class Receiver(Protocol):
 
 
 class Connection(Protocol):
-    """The connection, as its streams use it. `http2.Http2` is one."""
+    """The interface that a stream needs from its connection. Implemented by `http2.Http2`."""
 
     address: str
     user: str
@@ -63,13 +63,14 @@ class Connection(Protocol):
     def write(self, data: bytes) -> None: ...
 
     def complete(self, stream: "Stream", data: bytes) -> None:
-        """Send the last frames of a stream, and forget it."""
+        """Send the final frames of a stream, and remove the stream."""
         ...
 
     def finish(self, stream: "Stream") -> None: ...
 
     def may_upload(self, stream: "Stream") -> bool:
-        """Return whether a unary request may get more window. If not, `allow_all` is called later."""
+        """Return whether a unary request may get a window update. If not, the connection calls
+        `replenish_window` later."""
         ...
 
     def add_backlog(self, stream: "Stream", size: int) -> None: ...
@@ -108,7 +109,7 @@ class Stream:
         self.ended = False
         """Whether the client has sent the whole request."""
         self.due = math.inf
-        """When the request must be complete, by the monotonic clock."""
+        """Monotonic deadline for receiving the whole request."""
         self._stuck = math.inf
         """When the client stopped reading the buffered data."""
         self._taken = 0
@@ -117,12 +118,12 @@ class Stream:
         self._widened = 0
         """The remaining send window, relative to `stream_window`."""
         self.held: Held | None = None
-        """The part of the common memory that this request uses."""
+        """This request's account in the shared memory quota."""
         self._unsent = bytearray()
         self._counted = 0
         """Bytes of `_unsent` that are counted in `held`."""
         self._end = b""
-        """The frame that ends the reply, until all data is sent."""
+        """The reply's final frame, held back until all data is sent."""
         self._writable: asyncio.Event | None = None
 
     @property
@@ -148,7 +149,7 @@ class Stream:
         await self._connection.acquire_range_slot(self)
 
     def take(self, size: int) -> None:
-        """Charge received data to the window. Raises: ConnectionFaultError if it exceeds the
+        """Charge received data to the window. Raises: Http2ConnectionError if it exceeds the
         window."""
         self._taken += size
         if self._taken > STREAM_WINDOW:
@@ -163,8 +164,8 @@ class Stream:
             self._taken = 0
 
     def send(self, data: bytes, head: bytes = b"") -> None:
-        """Send data, after the headers in `head` if it is the first. What can't be sent at once
-        counts as memory that the client uses. Raises: BusyError; then nothing is sent."""
+        """Send the header block `head`, if any, and then `data`. Data that must be buffered is
+        charged to the client's memory quota. Raises: BusyError, in which case nothing is sent."""
         if self.held is not None and not self._flows(len(data)):
             self.held.take(len(data))
             self._counted += len(data)
@@ -177,9 +178,9 @@ class Stream:
         """Send a whole reply: headers, data and trailers. Raises: BusyError; then nothing is sent."""
         size = len(data)
         if self._flows(size) and size <= self._connection.max_frame:
-            begin = frame(HEADERS, END_HEADERS, self.id, head) + frame(DATA, 0, self.id, data)
+            frames = frame(HEADERS, END_HEADERS, self.id, head) + frame(DATA, 0, self.id, data)
             self._connection.window -= size
-            self._connection.complete(self, begin + frame(HEADERS, END_HEADERS | END_STREAM, self.id, trailers))
+            self._connection.complete(self, frames + frame(HEADERS, END_HEADERS | END_STREAM, self.id, trailers))
         else:
             self.send(data, head)
             self.end(trailers)
@@ -203,7 +204,7 @@ class Stream:
         """Reset the stream, so that the client does not mistake a partial reply for a complete
         one."""
         self._unsent.clear()
-        self.ended = True  # otherwise the client would be told twice
+        self.ended = True  # prevents a second RST_STREAM
         self._connection.write(frame(RESET, 0, self.id, INTERNAL.to_bytes(4, "big")))
         self._connection.finish(self)
 
@@ -218,7 +219,7 @@ class Stream:
         self.require_window()
 
     def require_window(self) -> None:
-        """Raises: ConnectionFaultError if the send window exceeds HTTP/2's maximum."""
+        """Validate the send window. Raises: Http2ConnectionError if it exceeds HTTP/2's maximum."""
         if self._connection.stream_window + self._widened > MAX_WINDOW:
             raise ConnectionFaultError(FLOW_CONTROL)
 
@@ -229,7 +230,7 @@ class Stream:
     def flush(self) -> None:
         """Send as much as the windows allow."""
         connection, unsent = self._connection, self._unsent
-        before = len(unsent)
+        initial_size = len(unsent)
         while unsent and not connection.is_slow:
             allowed = min(connection.stream_window + self._widened, connection.window, connection.max_frame)
             if (size := min(len(unsent), allowed)) <= 0:
@@ -242,7 +243,7 @@ class Stream:
             connection.set_blocked(self, blocked=bool(unsent))
         if not unsent:
             self._stuck = math.inf
-        elif len(unsent) < before or self._stuck == math.inf:
+        elif len(unsent) < initial_size or self._stuck == math.inf:
             self._stuck = time.monotonic()
         if self._counted > len(unsent) and self.held is not None:
             self.held.leave(self._counted - len(unsent))
@@ -279,7 +280,7 @@ def head(status: int) -> bytes:
 
 
 def header(name: bytes, value: bytes) -> bytes:
-    """Return a header as HTTP/2 encodes it, without compression."""
+    """Encode a header as an HPACK literal, without compression."""
     return b"\0" + _length(len(name)) + name + _length(len(value)) + value
 
 

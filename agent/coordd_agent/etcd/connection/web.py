@@ -1,4 +1,4 @@
-"""Answers requests over HTTP/2 that are not gRPC. Many HTTP clients, such as Go's, use it with TLS."""
+"""Serves non-gRPC requests over HTTP/2, which many HTTP clients, such as Go's, use with TLS."""
 
 import asyncio
 import time
@@ -35,7 +35,7 @@ class Exchange:
         self._is_dispatched = False
         """Whether the request was passed on or refused. Further data is ignored."""
         self._begun = False
-        """Whether the head of a streamed reply was sent."""
+        """Whether the headers of a streamed reply were sent."""
         self._is_gone = False
         """Whether the client has stopped accepting a reply."""
         stream.due = time.monotonic() + WHOLE_S
@@ -80,12 +80,12 @@ class Exchange:
 
     async def _send(self, reply: Reply) -> None:
         """Send a reply. Raises: BusyError if there is no memory for data that must wait."""
-        named = [(name.lower().encode(), text.encode("latin-1", "replace")) for name, text in reply.headers.items()]
-        begin = head(reply.status) + b"".join([header(name, text) for name, text in named])
+        headers = [(name.lower().encode(), text.encode("latin-1", "replace")) for name, text in reply.headers.items()]
+        header_block = head(reply.status) + b"".join([header(name, text) for name, text in headers])
         if isinstance(reply.body, bytes):
-            self._stream.send(reply.body if self._incoming.method != "HEAD" else b"", begin)
+            self._stream.send(reply.body if self._incoming.method != "HEAD" else b"", header_block)
             return
-        self._stream.send(b"", begin)
+        self._stream.send(b"", header_block)
         self._begun = True
         async with aclosing(cast(AsyncGenerator[bytes], reply.body)) as parts:
             async for part in parts:

@@ -7,7 +7,7 @@ from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 from coordd_agent.etcd.protocol import ENUMS, MESSAGES, fields_of
 
 Message: TypeAlias = Any
-"""A message of any of these classes, whose fields type checkers don't know."""
+"""Any generated message. Type checkers cannot see its fields."""
 
 _PACKAGE = "coordd_etcd"
 _Proto = descriptor_pb2.FieldDescriptorProto
@@ -16,10 +16,10 @@ _Proto = descriptor_pb2.FieldDescriptorProto
 def _file() -> descriptor_pb2.FileDescriptorProto:
     file = descriptor_pb2.FileDescriptorProto(name=f"{_PACKAGE}.proto", package=_PACKAGE, syntax="proto3")
     for name, values in ENUMS.items():
-        # A value's name is unique among those beside its enum, so each enum has a message around it.
-        around = file.message_type.add(name=f"{name}Values").enum_type.add(name=name)
+        # Enum values share their enum's parent scope, so each enum is wrapped in its own message.
+        enum = file.message_type.add(name=f"{name}Values").enum_type.add(name=name)
         for number, value in enumerate(values):
-            around.value.add(name=value, number=number)
+            enum.value.add(name=value, number=number)
     for name in MESSAGES:
         message, groups = file.message_type.add(name=name), list[str]()
         for field in fields_of(name):
@@ -40,7 +40,7 @@ def _file() -> descriptor_pb2.FileDescriptorProto:
 
 
 def _classes() -> dict[str, Message]:
-    pool = descriptor_pool.DescriptorPool()  # of its own: a program may have etcd's own classes too
+    pool = descriptor_pool.DescriptorPool()  # a private pool: the process may also load etcd's own classes
     pool.Add(_file())
     return {
         name: message_factory.GetMessageClass(pool.FindMessageTypeByName(f"{_PACKAGE}.{name}")) for name in MESSAGES
