@@ -226,7 +226,7 @@ class Resolution:
             return self._no_such_name()
         return DnsAnswer(authority=[self._soa()])
 
-    # --- --- catalog lookups ----------------------------------------------------------------------------------------------
+    # --- catalog lookups ----------------------------------------------------------------------------------------------
 
     @property
     def _wan(self) -> bool:

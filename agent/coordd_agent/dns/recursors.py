@@ -78,7 +78,7 @@ class Recursors:
         now = time.monotonic()
         self._hosts[lookup] = now, now + ttl_s, tuple(records)
 
-    # --- --- upstream queries ---------------------------------------------------------------------------------------------
+    # --- upstream queries ---------------------------------------------------------------------------------------------
 
     async def _ask(self, packet: bytes, question: bytes, over_tcp: bool) -> bytes | None:
         """Try each recursor, and return the first NOERROR or NXDOMAIN response, or None. The id is not restored."""
@@ -170,7 +170,7 @@ def _with_port(server: str) -> str:
     return f"[{server}]:53" if ":" in server else f"{server}:53"
 
 
-# --- --- response parsing -------------------------------------------------------------------------------------------------
+# --- response parsing -------------------------------------------------------------------------------------------------
 
 
 def _addresses(reply: bytes, offset: int) -> list[ResourceRecord]:
